@@ -47,4 +47,6 @@ async function runAndExit(): Promise<void> {
 
 // The Bun executable is a single file, so the threads of the proxy and of migrations also start here.
 if (isMainThread) await runAndExit();
-else await (workerData.proxy ? import("./src/proxy/thread.ts") : import("./src/replication/migration/job_thread.ts"));
+else {await (workerData.proxy
+    ? import("./src/parts/proxy/thread.ts")
+    : import("./src/replication/migration/job_thread.ts"));}

@@ -40,7 +40,7 @@ export type {
   Subscription,
 } from "./src/core/change_stream_interface.ts";
 export { cleanUp, type CleanUpOptions } from "./src/node/admin/cleanup.ts";
-export { cloneDatabase, type CloneOptions } from "./src/backup/snapshot/clone.ts";
+export { cloneDatabase, type CloneOptions } from "./src/snapshot/clone.ts";
 export { type ConflictReport, type ConflictSide, listConflicts, restoreConflict } from "./src/node/admin/conflicts.ts";
 export { formatConflicts } from "./src/node/admin/conflict_format.ts";
 export { BrokerUnreachableError, EXIT, type ExitCode, MarmotError } from "./src/core/errors.ts";

@@ -35,7 +35,7 @@ const NEEDS_TOOLS: Names = [
 /** The integration suite takes over the slowest unit tests, so that the fast suite ends within three minutes. */
 const SLOW_UNITS: Names = [
   "unit/replication/apply/conflicts",
-  "unit/files/file_sync",
+  "unit/uploads/file_sync",
   "unit/replication/repair/gap_responses",
   "unit/replication/capture/initial_values",
   "unit/replication/keyless_tables",

@@ -36,7 +36,7 @@ import { resolveNatsAuth } from "./resolve_config.ts";
 import { publishDeparture } from "../broker/gateway/departed_keys.ts";
 import { readNodeReports } from "../cluster/node_directory.ts";
 import { LEAVING_FEATURE, LEAVING_SHRINK_FEATURE, listNodesWithout } from "../cluster/node_report.ts";
-import type { BrokerRole } from "../site/departure.ts";
+import type { BrokerRole } from "../host/departure.ts";
 
 const GATEWAY_URL_PREFIX = "marmot://";
 const TOPOLOGY_TIMEOUT_MS = 10_000;

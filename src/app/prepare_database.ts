@@ -1,7 +1,7 @@
 /** Carries out the decisions of a start that precede the node: it downloads a missing file or retires an old broker. */
 import { existsSync } from "node:fs";
-import { findCachedSnapshot } from "../backup/snapshot/broker_cache.ts";
-import { cloneMember } from "../backup/transfer/clone_from_cluster.ts";
+import { findCachedSnapshot } from "../snapshot/broker_cache.ts";
+import { cloneMember } from "../snapshot/transfer/clone_from_cluster.ts";
 import { ClusterPlanStore } from "../broker/server/cluster_topology.ts";
 import { getBrokerFiles, readBrokerState } from "../broker/server/files.ts";
 import { readRegistryClusterId } from "../cluster/membership.ts";
@@ -10,7 +10,7 @@ import type { EffectiveConfig } from "../config/effective.ts";
 import type { Broker } from "../core/broker_interface.ts";
 import { waitForBroker } from "../core/retry.ts";
 import type { Runtime } from "../core/runtime_interface.ts";
-import { setBrokerAside } from "../site/previous_cluster.ts";
+import { setBrokerAside } from "../host/previous_cluster.ts";
 import { hasPeers } from "../sqlite/metadata/peers.ts";
 import { isAlone } from "../state/alone_marker.ts";
 import {

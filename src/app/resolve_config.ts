@@ -108,7 +108,7 @@ export async function openConfiguredStore(
   const secret = isInFile ? readSecret(storeSecretFile, nameAsGiven(effective, "storeSecretFile")) : storeSecret;
   const { storePassphraseFile: file } = effective.config;
   const passphrases = file === undefined ? [] : readSecretVariants(file, nameAsGiven(effective, "storePassphraseFile"));
-  const { openStore } = await import("../backup/stores/open_store.ts");
+  const { openStore } = await import("../parts/backup/stores/open_store.ts");
   return openStore(store, { keyId, secret, passphrases, variables });
 }
 

@@ -2,7 +2,7 @@
 import { existsSync } from "node:fs";
 import { basename, resolve } from "node:path";
 import process from "node:process";
-import type { SnapshotPlan } from "../backup/snapshot/scheduler.ts";
+import type { SnapshotPlan } from "../snapshot/scheduler.ts";
 import type { EffectiveConfig } from "../config/effective.ts";
 import { describeIgnoredOptions, describeOverriddenOptions } from "../config/ignored_options.ts";
 import type { Flags } from "../config/load.ts";
@@ -16,27 +16,27 @@ import type { Runtime } from "../core/runtime_interface.ts";
 import type { Store } from "../core/store_interface.ts";
 import { type Node, type NodeOptions, startNode, type StartupOptions } from "../node/node.ts";
 import { type BrokerProvider, createBrokerProvider } from "./broker_provider.ts";
-import { createFilesDatabase } from "../site/files_database.ts";
+import { createFilesDatabase } from "../parts/uploads/files_database.ts";
 import { withGatewayOptions } from "./gateway_options.ts";
 import { inheritOptions, selectOverridden } from "./inherited_options.ts";
 import { passOnKey, resolveMembership } from "./join_by_invitation.ts";
-import { isNewNode, requireMainName, withMainNameCheck, WrongMainNameError } from "../site/main_name.ts";
+import { isNewNode, requireMainName, withMainNameCheck, WrongMainNameError } from "../parts/site/main_name.ts";
 import { prepareDatabase } from "./prepare_database.ts";
 import { openConfiguredStore, requireDatabase } from "./resolve_config.ts";
-import { restoreOnStart } from "../site/restore_on_start.ts";
+import { restoreOnStart } from "../parts/backup/restore_on_start.ts";
 import { saveSettings } from "./saved_settings.ts";
-import { Site, type SiteSettings } from "../site/site.ts";
-import { type Auxiliary, hasFile } from "../site/auxiliary.ts";
+import { Site, type SiteSettings } from "../host/host.ts";
+import { type Auxiliary, hasFile } from "../parts/site/auxiliary.ts";
 import { resolveDatabasePaths } from "../state/database_paths.ts";
 import { updateInheritance } from "../state/membership_file.ts";
-import { recoverFromMaintenance } from "../site/saved_database.ts";
+import { recoverFromMaintenance } from "../host/saved_database.ts";
 import { readReplacedBroker } from "../state/takeover_files.ts";
 import { recordStartupWait } from "../state/startup.ts";
 import { describeUnmatchedPatterns } from "../doctor/pattern_check.ts";
-import { recoverLink } from "../site/database_links.ts";
+import { recoverLink } from "../host/database_links.ts";
 import { withGatewaySearch } from "./gateway_search.ts";
 import { requireNoSuccessor, TakeoverWatch } from "./takeover_watch.ts";
-import { Departure } from "../site/departure.ts";
+import { Departure } from "../host/departure.ts";
 
 export interface StartRequest {
   /** The configuration as the caller specified it, without the flags of a saved membership. */

@@ -2,7 +2,7 @@
  * Stops a node with the only broker after one of its members has taken over. Nothing else would: the node needs no other
  * to confirm writes. It asks the members' gateways and the store, and continues if none of them responds.
  */
-import { readWriter } from "../backup/stores/writer_record.ts";
+import { readWriter } from "../parts/backup/stores/writer_record.ts";
 import { AddressBook } from "../broker/gateway/address_book.ts";
 import { fetchClusterReport } from "../broker/gateway/client.ts";
 import type { Invitation } from "../broker/gateway/invitation.ts";

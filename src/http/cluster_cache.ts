@@ -5,7 +5,7 @@ import type { Broker } from "../core/broker_interface.ts";
 import type { StreamReplica } from "../core/change_stream_interface.ts";
 import type { Node } from "../node/node.ts";
 import type { ListedNode } from "../cluster/node_directory.ts";
-import { type Manifest, readManifests } from "../backup/snapshot/manifest.ts";
+import { type Manifest, readManifests } from "../snapshot/manifest.ts";
 import type { Store } from "../core/store_interface.ts";
 import { systemClock } from "../runtime/system_runtime.ts";
 import { DashboardConflicts } from "./dashboard_conflicts.ts";

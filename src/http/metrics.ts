@@ -4,7 +4,7 @@ import { SHORT_ID_LENGTH } from "../core/format.ts";
 import { msSince, type Problem } from "../core/problems.ts";
 import { findSiteFailure } from "../core/proxy_report.ts";
 import type { ListedNode } from "../cluster/node_directory.ts";
-import type { Manifest } from "../backup/snapshot/manifest.ts";
+import type { Manifest } from "../snapshot/manifest.ts";
 import type { ShardStatus, StatusReport } from "../state/status.ts";
 import type { ExaminedStatus } from "../doctor/examine.ts";
 import { listFindingKinds } from "../doctor/findings.ts";

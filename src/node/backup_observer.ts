@@ -2,7 +2,7 @@
  * Keeps backup.json current on every node, including those without a store, so that any node can tell when the backup
  * has stopped. The registry is read only after a notification.
  */
-import { SNAPSHOT_KEY, type SnapshotPlan, type SnapshotRecord } from "../backup/snapshot/scheduler.ts";
+import { SNAPSHOT_KEY, type SnapshotPlan, type SnapshotRecord } from "../snapshot/scheduler.ts";
 import type { Registry } from "../core/broker_interface.ts";
 import { supportsWatch } from "../core/registry_client.ts";
 import type { Runtime } from "../core/runtime_interface.ts";

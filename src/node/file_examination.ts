@@ -1,7 +1,7 @@
 /** Finds out how a database that the node does not know compares with the cluster. See docs/internals/repair.md. */
 import { join } from "node:path";
-import { cooperativeReads } from "../backup/snapshot/table_watcher.ts";
-import { cloneFromCluster } from "../backup/transfer/clone_from_cluster.ts";
+import { cooperativeReads } from "../parts/backup/snapshot/table_watcher.ts";
+import { cloneFromCluster } from "../snapshot/transfer/clone_from_cluster.ts";
 import { isProposedByPeer, proposeFreshStart } from "../cluster/fresh_start.ts";
 import {
   hasChanges,

@@ -9,7 +9,7 @@ import type { NodePlace } from "../state/data_directory.ts";
 import type { ListedNode } from "../cluster/node_directory.ts";
 import type { Runtime } from "../core/runtime_interface.ts";
 import type { SchemaMode, SchemaSetting } from "../schema/cluster_schema.ts";
-import type { SnapshotPlan } from "../backup/snapshot/scheduler.ts";
+import type { SnapshotPlan } from "../snapshot/scheduler.ts";
 import type { NodeStatus } from "../state/status.ts";
 import type { ReplicationSettings } from "../replication/settings.ts";
 import type { IdMode } from "../sqlite/metadata/autoincrement_policy.ts";

@@ -1,5 +1,5 @@
 /** Carries out what `decideStart` chooses for a database that is new, cleaned, replaced or copied from another node. */
-import { requestSnapshot } from "../backup/snapshot/scheduler.ts";
+import { requestSnapshot } from "../snapshot/scheduler.ts";
 import {
   allocateClonePartition,
   installClonePartition,

@@ -1,6 +1,6 @@
 /** Waits, from outside the node's process, until the directories of `--files` and their database agree. */
 import { ProgressReporter } from "../core/progress.ts";
-import { BlockStore } from "./block_store.ts";
+import { BlockStore } from "../parts/uploads/block_store.ts";
 import { BACKLOG_INTERVAL_MS, describeBacklog, type FileBacklog, readBacklogReport } from "./file_backlog.ts";
 import { formatPosition, pollDatabase, readPosition, type WaitOptions } from "./position.ts";
 

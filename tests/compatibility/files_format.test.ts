@@ -4,7 +4,7 @@ import { execFileSync } from "node:child_process";
 import { readFileSync, statSync, writeFileSync } from "node:fs";
 import { test } from "node:test";
 import { gunzipSync } from "node:zlib";
-import { extractFiles } from "../../src/files/extract.ts";
+import { extractFiles } from "../../src/parts/uploads/extract.ts";
 import { queryDatabase } from "../harness/compatibility/node.ts";
 import { tempFolder } from "../harness/tmp.ts";
 

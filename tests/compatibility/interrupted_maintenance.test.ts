@@ -3,7 +3,7 @@ import assert from "node:assert/strict";
 import { test } from "node:test";
 import { fileURLToPath } from "node:url";
 import { systemRuntime } from "../../src/runtime/system_runtime.ts";
-import { discardedPath, recoverFromMaintenance } from "../../src/site/saved_database.ts";
+import { discardedPath, recoverFromMaintenance } from "../../src/host/saved_database.ts";
 import { queryDatabase } from "../harness/compatibility/node.ts";
 import { runLines } from "../harness/documents.ts";
 import { createRecordingLog } from "../harness/recording_log.ts";

@@ -3,7 +3,7 @@ import assert from "node:assert/strict";
 import { existsSync, readdirSync } from "node:fs";
 import { connectBroker } from "../../src/nats/jetstream_broker.ts";
 import { systemRuntime } from "../../src/runtime/system_runtime.ts";
-import { cloneFromCluster } from "../../src/backup/transfer/clone_from_cluster.ts";
+import { cloneFromCluster } from "../../src/snapshot/transfer/clone_from_cluster.ts";
 import { App } from "../harness/app.ts";
 import { type Cluster, isolatedClusterTests, type TestNode, waitUntil } from "../harness/cluster.ts";
 import { createRecordingLog } from "../harness/recording_log.ts";

@@ -1,8 +1,8 @@
 /** Restores after migrations and after the loss of every machine. */
 import assert from "node:assert/strict";
 import { test } from "node:test";
-import { readManifests } from "../../src/backup/snapshot/manifest.ts";
-import { FilesystemStore } from "../../src/backup/stores/filesystem.ts";
+import { readManifests } from "../../src/snapshot/manifest.ts";
+import { FilesystemStore } from "../../src/snapshot/filesystem_store.ts";
 import { EXIT } from "../../src/core/errors.ts";
 import { SIGNAL, waitForBackup } from "../harness/backup_cluster.ts";
 import { startCluster, waitUntil } from "../harness/cluster.ts";

@@ -2,7 +2,7 @@
 import assert from "node:assert/strict";
 import { mkdirSync, renameSync } from "node:fs";
 import { DatabaseSync } from "node:sqlite";
-import { FilesystemStore } from "../../src/backup/stores/filesystem.ts";
+import { FilesystemStore } from "../../src/snapshot/filesystem_store.ts";
 import { EXIT } from "../../src/core/errors.ts";
 import { SEED_NODE_OPTIONS } from "../harness/autocluster.ts";
 import { waitForBackup } from "../harness/backup_cluster.ts";

@@ -14,7 +14,7 @@ import {
   readRequestHead,
   readResponseHead,
   toBytes,
-} from "../../src/proxy/http.ts";
+} from "../../src/parts/proxy/http.ts";
 import { startCluster, type TestNode, waitUntil } from "../harness/cluster.ts";
 import { freePort } from "../harness/nats.ts";
 import { Peer, request } from "../harness/raw_http.ts";

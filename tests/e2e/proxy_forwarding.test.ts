@@ -8,7 +8,7 @@ import { ChannelServer } from "../../src/channel/server.ts";
 import type { ProxyReport } from "../../src/core/proxy_report.ts";
 import { connectBroker } from "../../src/nats/jetstream_broker.ts";
 import { startNode } from "../../src/node/node.ts";
-import { ProxyServer } from "../../src/proxy/server.ts";
+import { ProxyServer } from "../../src/parts/proxy/server.ts";
 import { systemClock, systemRuntime } from "../../src/runtime/system_runtime.ts";
 import { findDatabase } from "../../src/state/data_directory.ts";
 import { waitUntil } from "../harness/cluster.ts";

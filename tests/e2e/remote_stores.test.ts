@@ -3,7 +3,7 @@ import assert from "node:assert/strict";
 import { chmodSync, mkdirSync, readdirSync, renameSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { after, test } from "node:test";
-import { openStore } from "../../src/backup/stores/open_store.ts";
+import { openStore } from "../../src/parts/backup/stores/open_store.ts";
 import type { Store } from "../../src/core/store_interface.ts";
 import { App } from "../harness/app.ts";
 import { startCluster } from "../harness/cluster.ts";

@@ -1,7 +1,7 @@
 /** Tests the S3 snapshot store against a real server that verifies request signatures. */
 import assert from "node:assert/strict";
 import { after, test } from "node:test";
-import { openStore } from "../../src/backup/stores/open_store.ts";
+import { openStore } from "../../src/parts/backup/stores/open_store.ts";
 import { App } from "../harness/app.ts";
 import { startCluster } from "../harness/cluster.ts";
 import { runProgram } from "../harness/process.ts";

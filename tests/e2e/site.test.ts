@@ -12,9 +12,9 @@ import {
 } from "node:fs";
 import { DatabaseSync } from "node:sqlite";
 import { test } from "node:test";
-import { type Auxiliary, listAuxiliaries } from "../../src/site/auxiliary.ts";
+import { type Auxiliary, listAuxiliaries } from "../../src/parts/site/auxiliary.ts";
 import { startFromConfig } from "../../src/app/start.ts";
-import { watchForStrayWrites } from "../../src/app/stray_writes.ts";
+import { watchForStrayWrites } from "../../src/parts/site/stray_writes.ts";
 import { DATABASES_KEY } from "../../src/cluster/site_databases.ts";
 import { type Flags, loadConfig } from "../../src/config/load.ts";
 import { untilAborted } from "../../src/core/async.ts";

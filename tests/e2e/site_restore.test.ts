@@ -6,9 +6,9 @@ import { test } from "node:test";
 import { runLines, startLine } from "../harness/documents.ts";
 import { haveProgram } from "../harness/skip.ts";
 import { waitUntil } from "../harness/cluster.ts";
-import { waitForArchive } from "../../src/backup/restore/wait_for_archive.ts";
-import { FilesystemStore } from "../../src/backup/stores/filesystem.ts";
-import { openAuxiliaryStore } from "../../src/backup/stores/auxiliary_store.ts";
+import { waitForArchive } from "../../src/parts/backup/restore/wait_for_archive.ts";
+import { FilesystemStore } from "../../src/snapshot/filesystem_store.ts";
+import { openAuxiliaryStore } from "../../src/parts/backup/stores/auxiliary_store.ts";
 import { systemClock } from "../../src/runtime/system_runtime.ts";
 import { tempFolder } from "../harness/tmp.ts";
 

@@ -2,9 +2,9 @@
 import assert from "node:assert/strict";
 import { DatabaseSync } from "node:sqlite";
 import { test } from "node:test";
-import { restoreToFile } from "../../src/backup/restore/restore.ts";
-import { createSnapshot } from "../../src/backup/snapshot/create.ts";
-import { FilesystemStore } from "../../src/backup/stores/filesystem.ts";
+import { restoreToFile } from "../../src/parts/backup/restore/restore.ts";
+import { createSnapshot } from "../../src/snapshot/create.ts";
+import { FilesystemStore } from "../../src/snapshot/filesystem_store.ts";
 import { systemRuntime } from "../../src/runtime/system_runtime.ts";
 import { SIGNAL as signal } from "../harness/backup_cluster.ts";
 import { startCluster } from "../harness/cluster.ts";

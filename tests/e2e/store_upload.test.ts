@@ -5,7 +5,7 @@ import { type AddressInfo, createServer as createTcpServer, type Socket } from "
 import { platform } from "node:process";
 import { test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
-import { fetchUnlessStalled } from "../../src/backup/stores/stall_timeout.ts";
+import { fetchUnlessStalled } from "../../src/parts/backup/stores/stall_timeout.ts";
 
 const SIGNAL = new AbortController().signal;
 

@@ -1,7 +1,7 @@
 /** Tests mirrored virtual tables with a real broker: resyncs, clones, backups, conflicts and rewinds. */
 import assert from "node:assert/strict";
 import { mkdirSync } from "node:fs";
-import { FilesystemStore } from "../../src/backup/stores/filesystem.ts";
+import { FilesystemStore } from "../../src/snapshot/filesystem_store.ts";
 import { listConflicts, restoreConflict } from "../../src/node/admin/conflicts.ts";
 import { openDatabase } from "../../src/sqlite/driver/connection.ts";
 import { readSettings } from "../../src/sqlite/metadata/restored_settings.ts";

@@ -4,7 +4,7 @@ import { readFileSync } from "node:fs";
 import { DatabaseSync } from "node:sqlite";
 import { test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
-import { cloneDatabase } from "../../src/backup/snapshot/clone.ts";
+import { cloneDatabase } from "../../src/snapshot/clone.ts";
 import { hasIdleLeaseTriggers, removeLeaseTriggers } from "../../src/doctor/lease_triggers.ts";
 import { listNotReadyReasons } from "../../src/http/dashboard_state.ts";
 import { renderMetrics } from "../../src/http/metrics.ts";

@@ -1,7 +1,7 @@
 /** Helpers for tests of clusters that back up to a folder. */
-import { readManifests } from "../../src/backup/snapshot/manifest.ts";
-import { finalSequences } from "../../src/backup/restore/recovery_points.ts";
-import { previewRestore } from "../../src/backup/restore/restore.ts";
+import { readManifests } from "../../src/snapshot/manifest.ts";
+import { finalSequences } from "../../src/parts/backup/restore/recovery_points.ts";
+import { previewRestore } from "../../src/parts/backup/restore/restore.ts";
 import type { Store } from "../../src/core/store_interface.ts";
 import { type Cluster, waitUntil } from "./cluster.ts";
 

@@ -5,13 +5,13 @@
 import assert from "node:assert/strict";
 import { readdirSync } from "node:fs";
 import { setTimeout as sleep } from "node:timers/promises";
-import type { SnapshotPlan } from "../../src/backup/snapshot/scheduler.ts";
+import type { SnapshotPlan } from "../../src/snapshot/scheduler.ts";
 import { untilAborted } from "../../src/core/async.ts";
 import { Problems } from "../../src/core/problems.ts";
 import type { Clock } from "../../src/core/runtime_interface.ts";
 import type { Store } from "../../src/core/store_interface.ts";
 import { Notifier } from "../../src/core/task_runner.ts";
-import { BackupTasks } from "../../src/node/backup_tasks.ts";
+import { BackupTasks } from "../../src/parts/backup/backup_tasks.ts";
 import type { Node } from "../../src/node/node.ts";
 import { systemClock, systemRuntime } from "../../src/runtime/system_runtime.ts";
 import { findDatabase } from "../../src/state/data_directory.ts";

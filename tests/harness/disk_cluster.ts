@@ -4,7 +4,7 @@ import { join } from "node:path";
 import { DatabaseSync } from "node:sqlite";
 import { setTimeout as sleep } from "node:timers/promises";
 import { isDeepStrictEqual } from "node:util";
-import { cloneDatabase } from "../../src/backup/snapshot/clone.ts";
+import { cloneDatabase } from "../../src/snapshot/clone.ts";
 import type { Broker } from "../../src/core/broker_interface.ts";
 import { StreamGapError } from "../../src/core/errors.ts";
 import { type NodeOptions, RunningNode } from "../../src/node/node.ts";

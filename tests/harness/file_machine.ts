@@ -4,16 +4,16 @@ import { join } from "node:path";
 import { DatabaseSync } from "node:sqlite";
 import type { Broker } from "../../src/core/broker_interface.ts";
 import { CHANGED_PATHS_TABLE } from "../../src/core/table_filter.ts";
-import { Directories } from "../../src/files/directories.ts";
-import { FileSync } from "../../src/files/file_sync.ts";
+import { Directories } from "../../src/parts/uploads/directories.ts";
+import { FileSync } from "../../src/parts/uploads/file_sync.ts";
 import { connectBroker } from "../../src/nats/jetstream_broker.ts";
 import { type RunningNode, startNode } from "../../src/node/node.ts";
-import { openDirectoryEvents } from "../../src/runtime/directory_events.ts";
+import { openDirectoryEvents } from "../../src/parts/uploads/directory_events.ts";
 import { systemClock, systemRuntime } from "../../src/runtime/system_runtime.ts";
-import { createFileHooks } from "../../src/site/files_database.ts";
-import { SiteLease } from "../../src/site/site_lease.ts";
-import { createFileTables } from "../../src/sqlite/files/file_tables.ts";
-import { digestOf } from "../../src/state/block_store.ts";
+import { createFileHooks } from "../../src/parts/uploads/files_database.ts";
+import { SiteLease } from "../../src/parts/site/site_lease.ts";
+import { createFileTables } from "../../src/parts/uploads/sqlite/file_tables.ts";
+import { digestOf } from "../../src/parts/uploads/block_store.ts";
 import { createRecordingLog } from "./recording_log.ts";
 
 const NO_LATE_DATABASES = {

@@ -1,14 +1,14 @@
 /** Runs the real scheduler and archiver for a node, one simulated hour at a time. */
 import { mkdirSync } from "node:fs";
-import { runArchiver } from "../../src/backup/archive/archiver.ts";
-import { extendCoverage } from "../../src/backup/restore/archive_coverage.ts";
-import { replayArchive } from "../../src/backup/restore/replay.ts";
-import { type RestoreResult, restoreToFile } from "../../src/backup/restore/restore.ts";
-import { type Manifest, readManifests } from "../../src/backup/snapshot/manifest.ts";
-import type { Retention } from "../../src/backup/snapshot/retention.ts";
-import { type Coverage, SNAPSHOT_KEY, SnapshotScheduler } from "../../src/backup/snapshot/scheduler.ts";
-import { TableMonitor } from "../../src/backup/snapshot/table_monitor.ts";
-import { FilesystemStore } from "../../src/backup/stores/filesystem.ts";
+import { runArchiver } from "../../src/parts/backup/archive/archiver.ts";
+import { extendCoverage } from "../../src/parts/backup/restore/archive_coverage.ts";
+import { replayArchive } from "../../src/parts/backup/restore/replay.ts";
+import { type RestoreResult, restoreToFile } from "../../src/parts/backup/restore/restore.ts";
+import { type Manifest, readManifests } from "../../src/snapshot/manifest.ts";
+import type { Retention } from "../../src/snapshot/retention.ts";
+import { type Coverage, SNAPSHOT_KEY, SnapshotScheduler } from "../../src/snapshot/scheduler.ts";
+import { TableMonitor } from "../../src/parts/backup/snapshot/table_monitor.ts";
+import { FilesystemStore } from "../../src/snapshot/filesystem_store.ts";
 import { Notifier } from "../../src/core/task_runner.ts";
 import type { Node } from "../../src/node/node.ts";
 import { systemRuntime } from "../../src/runtime/system_runtime.ts";

@@ -2,7 +2,7 @@
 import { existsSync } from "node:fs";
 import process from "node:process";
 import { type ProcessEnvironment, readConfig, requireDatabase } from "../../app/resolve_config.ts";
-import { openAuxiliaryStore } from "../../backup/stores/auxiliary_store.ts";
+import { openAuxiliaryStore } from "../../parts/backup/stores/auxiliary_store.ts";
 import type { EffectiveConfig } from "../../config/effective.ts";
 import type { Flags } from "../../config/load.ts";
 import { EXIT, MarmotError } from "../../core/errors.ts";

@@ -1,7 +1,7 @@
 /** Measures the progress of `marmot verify` from the node's partial reports and a count of the local rows. */
 import { errorMessage } from "../../core/errors.ts";
 import type { Progress } from "../../core/runtime_interface.ts";
-import { cooperativeReads } from "../../backup/snapshot/table_watcher.ts";
+import { cooperativeReads } from "../../parts/backup/snapshot/table_watcher.ts";
 import { readSchema } from "../../sqlite/catalog/introspect.ts";
 import { findKeyAtOffset } from "../../sqlite/catalog/table_reader.ts";
 import { openDatabase } from "../../sqlite/driver/connection.ts";

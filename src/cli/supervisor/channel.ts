@@ -10,11 +10,11 @@ import { listOutageProblems } from "../../core/problems.ts";
 import { pollUntil, retryBroker } from "../../core/retry.ts";
 import type { Clock, Runtime } from "../../core/runtime_interface.ts";
 import type { Node } from "../../node/node.ts";
-import type { AuxiliaryHooks } from "../../site/site_lease.ts";
+import type { AuxiliaryHooks } from "../../parts/site/site_lease.ts";
 import { findDatabase } from "../../state/data_directory.ts";
 import { proxyReportPath } from "../../state/proxy_report_file.ts";
 import { CommandLease, LEASE_TIMEOUT_MS, waitUntilCaughtUp } from "./once.ts";
-import { pauseError, SiteMaintenance } from "../../site/maintenance.ts";
+import { pauseError, SiteMaintenance } from "../../host/maintenance.ts";
 import { getReachedSequence } from "../../state/status.ts";
 
 /** A node is unhealthy if it has not applied what the stream held this long ago. */

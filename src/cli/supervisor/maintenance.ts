@@ -10,7 +10,7 @@ import { pollUntil } from "../../core/retry.ts";
 import type { Runtime } from "../../core/runtime_interface.ts";
 import { readFreeBytes } from "../../runtime/free_space.ts";
 import { SCHEMA_MODE_METADATA_KEY } from "../../sqlite/metadata/restored_settings.ts";
-import { discardedPath } from "../../site/saved_database.ts";
+import { discardedPath } from "../../host/saved_database.ts";
 import { readMetadata } from "../../sqlite/catalog/internal_tables.ts";
 import { isReadOnlyReplica, rejectWrites } from "../../sqlite/changelog/read_only_triggers.ts";
 import { FileImport } from "../../sqlite/image/file_import.ts";

@@ -3,7 +3,7 @@ import { setTimeout } from "node:timers";
 import { sleepUnlessAborted, untilAborted } from "../../core/async.ts";
 import { EXIT, MarmotError } from "../../core/errors.ts";
 import type { Clock, Runtime } from "../../core/runtime_interface.ts";
-import type { Proxy } from "../../proxy/thread.ts";
+import type { Proxy } from "../../parts/proxy/thread.ts";
 import type { Application } from "./application.ts";
 
 const MIN_BACKOFF_MS = 100;

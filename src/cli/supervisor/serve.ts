@@ -5,7 +5,7 @@ import type { Flags } from "../../config/load.ts";
 import type { Config } from "../../config/options.ts";
 import { withServeDefaults } from "../../config/serve_defaults.ts";
 import { EXIT, MarmotError } from "../../core/errors.ts";
-import { LEAVE_MS } from "../../proxy/settings.ts";
+import { LEAVE_MS } from "../../parts/proxy/settings.ts";
 import { toPermissionError } from "../../runtime/permissions.ts";
 import { createStopSignal, ENVIRONMENT } from "../commands/context.ts";
 import { ignoreControlSignals } from "./control_signals.ts";
@@ -66,8 +66,8 @@ export async function run(
   const stop = application?.stop ?? createStopSignal(log, backupMs + departureMs + (hasProxy ? drainMs + LEAVE_MS : 0));
   const isNew = !given.config.create && !existsSync(dbPath);
   const { runNode } = await import("./run.ts");
-  const auxiliaries = (await import("../../site/auxiliary.ts")).listAuxiliaries(dbPath, databases);
-  const { formatJoinCommand } = await import("./join_command.ts");
+  const auxiliaries = (await import("../../parts/site/auxiliary.ts")).listAuxiliaries(dbPath, databases);
+  const { formatJoinCommand } = await import("../../parts/site/join_command.ts");
   const isSite = command === "serve" || auxiliaries.length > 0 || given.config.files.length > 0;
   if (command === "serve" && !hasProxy && !once && !exclusive && !given.config.readOnly) {
     log.warn(

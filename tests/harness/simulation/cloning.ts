@@ -1,5 +1,5 @@
 /** Copies a node's file for a clone or a resync. Virtual time is paused during the copy, which takes real time. */
-import { attemptClone } from "../../../src/backup/snapshot/clone.ts";
+import { attemptClone } from "../../../src/snapshot/clone.ts";
 import { isPartiallyApplied } from "./checks.ts";
 import type { Position } from "./cluster_broker.ts";
 import type { SimulatedNode } from "./node.ts";

@@ -2,7 +2,7 @@
  * Ties one node of each of a site's databases into a machine. They start, stop and die together, and share the
  * production SiteLease. Each keeps its own link, because one stream can be late or unavailable while the others work.
  */
-import { SiteLease } from "../../../src/site/site_lease.ts";
+import { SiteLease } from "../../../src/parts/site/site_lease.ts";
 import type { SimulatedNode } from "./node.ts";
 import type { SimulatedProcess } from "./process.ts";
 

@@ -82,7 +82,7 @@ export const SCHEMA: readonly Mutant[] = [
   mutant(
     "clone skips the read-back",
     "a clone is released only after its source has read back the pending entries in it",
-    "backup/snapshot/clone",
+    "snapshot/clone",
     "if (marks.ends.size > 0) {",
     "if (marks.ends.size < 0) {",
   ),

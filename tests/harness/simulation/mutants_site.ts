@@ -5,7 +5,7 @@ export const SITE: readonly Mutant[] = [
   mutant(
     "site rule 1: auxiliaries requested early",
     "the auxiliaries' leases are requested only while the main one is held",
-    "site/site_lease",
+    "parts/site/site_lease",
     "async acquire(request: AcquireOptions): Promise<LeaseHold> {",
     `async acquire(request: AcquireOptions): Promise<LeaseHold> {
       for (const { lease } of this.auxiliaries) lease.acquire(request).then((hold) => hold.release()).catch(() => {});`,

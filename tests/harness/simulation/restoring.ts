@@ -2,7 +2,7 @@
  * Restores a running cluster to an earlier state during a history, and checks that no older write overrides a final
  * restore.
  */
-import { ClusterRestore } from "../../../src/backup/restore/cluster_restore.ts";
+import { ClusterRestore } from "../../../src/parts/backup/restore/cluster_restore.ts";
 import type { ChangeStream } from "../../../src/core/change_stream_interface.ts";
 import { MarmotError } from "../../../src/core/errors.ts";
 import { openDatabase, sqliteProblem } from "../../../src/sqlite/driver/connection.ts";

@@ -3,7 +3,7 @@ import assert from "node:assert/strict";
 import { mkdirSync, writeFileSync } from "node:fs";
 import { test } from "node:test";
 import { startFromOptions } from "../../../src/app/start.ts";
-import { openStore } from "../../../src/backup/stores/open_store.ts";
+import { openStore } from "../../../src/parts/backup/stores/open_store.ts";
 import { BrokerUnreachableError } from "../../../src/core/errors.ts";
 import { pollUntil } from "../../../src/core/retry.ts";
 import { DEFAULT_SETTINGS, examine } from "../../../src/doctor/examine.ts";

@@ -2,12 +2,12 @@
 import assert from "node:assert/strict";
 import { mkdirSync } from "node:fs";
 import { test } from "node:test";
-import { runArchiver } from "../../../src/backup/archive/archiver.ts";
-import { BROKER_GRACE_MS } from "../../../src/backup/snapshot/backup_problem.ts";
-import { runSnapshotScheduler } from "../../../src/backup/snapshot/scheduler.ts";
-import { TableMonitor } from "../../../src/backup/snapshot/table_monitor.ts";
-import { FencedStore } from "../../../src/backup/stores/fenced.ts";
-import { recordWriter } from "../../../src/backup/stores/writer_record.ts";
+import { runArchiver } from "../../../src/parts/backup/archive/archiver.ts";
+import { BROKER_GRACE_MS } from "../../../src/parts/backup/snapshot/backup_problem.ts";
+import { runSnapshotScheduler } from "../../../src/snapshot/scheduler.ts";
+import { TableMonitor } from "../../../src/parts/backup/snapshot/table_monitor.ts";
+import { FencedStore } from "../../../src/parts/backup/stores/fenced.ts";
+import { recordWriter } from "../../../src/parts/backup/stores/writer_record.ts";
 import type { Registry } from "../../../src/core/broker_interface.ts";
 import { BrokerUnreachableError } from "../../../src/core/errors.ts";
 import { Notifier } from "../../../src/core/task_runner.ts";

@@ -2,7 +2,7 @@
 import assert from "node:assert/strict";
 import { copyFileSync } from "node:fs";
 import { test } from "node:test";
-import { ClusterRestore } from "../../../src/backup/restore/cluster_restore.ts";
+import { ClusterRestore } from "../../../src/parts/backup/restore/cluster_restore.ts";
 import { BrokerUnreachableError } from "../../../src/core/errors.ts";
 import { openDatabase } from "../../../src/sqlite/driver/connection.ts";
 import { readConflicts } from "../../../src/sqlite/metadata/conflicts.ts";

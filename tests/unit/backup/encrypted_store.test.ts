@@ -10,9 +10,9 @@ import {
   resolveNatsAuth,
 } from "../../../src/app/resolve_config.ts";
 import type { Store } from "../../../src/core/store_interface.ts";
-import { EncryptedStore } from "../../../src/backup/stores/encrypted.ts";
-import { FilesystemStore } from "../../../src/backup/stores/filesystem.ts";
-import { decryptWithPassphrases, encryptWithPassphrase } from "../../../src/backup/stores/passphrase.ts";
+import { EncryptedStore } from "../../../src/parts/backup/stores/encrypted.ts";
+import { FilesystemStore } from "../../../src/snapshot/filesystem_store.ts";
+import { decryptWithPassphrases, encryptWithPassphrase } from "../../../src/parts/backup/stores/passphrase.ts";
 import { type TempFolder, tempFolder } from "../../harness/tmp.ts";
 
 const SIGNAL = new AbortController().signal;

@@ -2,9 +2,9 @@
 import assert from "node:assert/strict";
 import { copyFileSync, existsSync, mkdirSync, rmSync, statSync, writeFileSync } from "node:fs";
 import { test } from "node:test";
-import { installRestored, restoreTempPath, restoreToFile } from "../../../src/backup/restore/restore.ts";
-import { createSnapshot } from "../../../src/backup/snapshot/create.ts";
-import { FilesystemStore } from "../../../src/backup/stores/filesystem.ts";
+import { installRestored, restoreTempPath, restoreToFile } from "../../../src/parts/backup/restore/restore.ts";
+import { createSnapshot } from "../../../src/snapshot/create.ts";
+import { FilesystemStore } from "../../../src/snapshot/filesystem_store.ts";
 import { systemRuntime } from "../../../src/runtime/system_runtime.ts";
 import { openDatabase } from "../../../src/sqlite/driver/connection.ts";
 import { memoryCluster } from "../../harness/memory_cluster.ts";

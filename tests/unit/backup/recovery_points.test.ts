@@ -2,12 +2,12 @@
 import assert from "node:assert/strict";
 import { readdirSync, readFileSync, rmSync, statSync, utimesSync, writeFileSync } from "node:fs";
 import { test } from "node:test";
-import { Archive } from "../../../src/backup/archive/archive.ts";
-import { removeSnapshot } from "../../../src/backup/snapshot/manifest.ts";
-import { findRecoveryPoint, listRecoveryRanges } from "../../../src/backup/restore/recovery_points.ts";
-import { computePosition, encodeSegment, type Position } from "../../../src/backup/archive/segment.ts";
+import { Archive } from "../../../src/parts/backup/archive/archive.ts";
+import { removeSnapshot } from "../../../src/snapshot/manifest.ts";
+import { findRecoveryPoint, listRecoveryRanges } from "../../../src/parts/backup/restore/recovery_points.ts";
+import { computePosition, encodeSegment, type Position } from "../../../src/parts/backup/archive/segment.ts";
 import type { Store } from "../../../src/core/store_interface.ts";
-import { FilesystemStore } from "../../../src/backup/stores/filesystem.ts";
+import { FilesystemStore } from "../../../src/snapshot/filesystem_store.ts";
 import { ArchiveWorld, CLUSTER, SIGNAL } from "../../harness/archive_world.ts";
 import { tempFolder } from "../../harness/tmp.ts";
 

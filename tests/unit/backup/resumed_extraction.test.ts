@@ -3,7 +3,7 @@ import assert from "node:assert/strict";
 import { execFileSync } from "node:child_process";
 import { existsSync, readdirSync, readFileSync } from "node:fs";
 import { test } from "node:test";
-import { extractFiles } from "../../../src/files/extract.ts";
+import { extractFiles } from "../../../src/parts/uploads/extract.ts";
 import { tempFolder } from "../../harness/tmp.ts";
 
 test("an interrupted extraction resumes, and a finished one is left alone", async () => {

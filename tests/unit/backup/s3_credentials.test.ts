@@ -3,10 +3,10 @@ import assert from "node:assert/strict";
 import { writeFileSync } from "node:fs";
 import { env } from "node:process";
 import { test } from "node:test";
-import { type AwsSession, withRenewal } from "../../../src/backup/stores/aws_credentials.ts";
-import { loadSession } from "../../../src/backup/stores/aws_providers.ts";
-import { openStore } from "../../../src/backup/stores/open_store.ts";
-import { buildBucketUrl } from "../../../src/backup/stores/s3.ts";
+import { type AwsSession, withRenewal } from "../../../src/parts/backup/stores/aws_credentials.ts";
+import { loadSession } from "../../../src/parts/backup/stores/aws_providers.ts";
+import { openStore } from "../../../src/parts/backup/stores/open_store.ts";
+import { buildBucketUrl } from "../../../src/parts/backup/stores/s3.ts";
 import { EXIT } from "../../../src/core/errors.ts";
 import { type AwsMock, ROLE_ARN, startAwsMock } from "../../harness/aws.ts";
 

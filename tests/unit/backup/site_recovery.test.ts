@@ -1,13 +1,13 @@
 /** Tests the choice of one time for a site's databases, on archives of placeholder messages. */
 import assert from "node:assert/strict";
 import { test } from "node:test";
-import { Archive } from "../../../src/backup/archive/archive.ts";
-import { MAIN_NAME, type SiteMark } from "../../../src/backup/snapshot/site_mark.ts";
-import { finalSequences, type RecoveryTarget } from "../../../src/backup/restore/recovery_points.ts";
-import { findSiteRecovery } from "../../../src/backup/restore/site_recovery.ts";
-import { removeSnapshot, writeManifest } from "../../../src/backup/snapshot/manifest.ts";
-import { FilesystemStore } from "../../../src/backup/stores/filesystem.ts";
-import { openAuxiliaryStore } from "../../../src/backup/stores/auxiliary_store.ts";
+import { Archive } from "../../../src/parts/backup/archive/archive.ts";
+import { MAIN_NAME, type SiteMark } from "../../../src/parts/backup/snapshot/site_mark.ts";
+import { finalSequences, type RecoveryTarget } from "../../../src/parts/backup/restore/recovery_points.ts";
+import { findSiteRecovery } from "../../../src/parts/backup/restore/site_recovery.ts";
+import { removeSnapshot, writeManifest } from "../../../src/snapshot/manifest.ts";
+import { FilesystemStore } from "../../../src/snapshot/filesystem_store.ts";
+import { openAuxiliaryStore } from "../../../src/parts/backup/stores/auxiliary_store.ts";
 import type { Store } from "../../../src/core/store_interface.ts";
 import { SIGNAL } from "../../harness/archive_world.ts";
 import { Random } from "../../harness/random.ts";

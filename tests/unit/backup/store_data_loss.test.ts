@@ -2,7 +2,7 @@
 import assert from "node:assert/strict";
 import { rmSync } from "node:fs";
 import { test } from "node:test";
-import { listRecoveryRanges } from "../../../src/backup/restore/recovery_points.ts";
+import { listRecoveryRanges } from "../../../src/parts/backup/restore/recovery_points.ts";
 import { ArchiveWorld, CLUSTER, SIGNAL } from "../../harness/archive_world.ts";
 import { tempFolder } from "../../harness/tmp.ts";
 

@@ -5,9 +5,9 @@ import { createServer, type IncomingMessage, type ServerResponse } from "node:ht
 import type { AddressInfo } from "node:net";
 import { test } from "node:test";
 import { setImmediate as nextTurn } from "node:timers/promises";
-import { S3Store } from "../../../src/backup/stores/s3.ts";
-import { fetchUnlessStalled, type HttpRequest } from "../../../src/backup/stores/stall_timeout.ts";
-import { WebDavStore } from "../../../src/backup/stores/webdav.ts";
+import { S3Store } from "../../../src/parts/backup/stores/s3.ts";
+import { fetchUnlessStalled, type HttpRequest } from "../../../src/parts/backup/stores/stall_timeout.ts";
+import { WebDavStore } from "../../../src/parts/backup/stores/webdav.ts";
 
 const SIGNAL = new AbortController().signal;
 const INVALID = /did not return a valid (S3|WebDAV) response/;

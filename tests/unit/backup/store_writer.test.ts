@@ -2,22 +2,22 @@
 import assert from "node:assert/strict";
 import { existsSync, mkdirSync, rmdirSync } from "node:fs";
 import { test } from "node:test";
-import { latestBackup } from "../../../src/backup/restore/latest_backup.ts";
-import { readManifests, writeManifest } from "../../../src/backup/snapshot/manifest.ts";
+import { latestBackup } from "../../../src/parts/backup/restore/latest_backup.ts";
+import { readManifests, writeManifest } from "../../../src/snapshot/manifest.ts";
 import {
   FencedStore,
   IDLE_AFTER_MS,
   IDLE_RENEW_INTERVAL_MS,
   RENEW_INTERVAL_MS,
   WRITER_TIMEOUT_MS,
-} from "../../../src/backup/stores/fenced.ts";
-import { FilesystemStore } from "../../../src/backup/stores/filesystem.ts";
-import { announceTakeover, readWriter } from "../../../src/backup/stores/writer_record.ts";
+} from "../../../src/parts/backup/stores/fenced.ts";
+import { FilesystemStore } from "../../../src/snapshot/filesystem_store.ts";
+import { announceTakeover, readWriter } from "../../../src/parts/backup/stores/writer_record.ts";
 import { systemRuntime } from "../../../src/runtime/system_runtime.ts";
 import { ArchiveWorld, CLUSTER, SIGNAL } from "../../harness/archive_world.ts";
 import { createRecordingLog } from "../../harness/recording_log.ts";
 import { tempFolder } from "../../harness/tmp.ts";
-import { openAuxiliaryStore } from "../../../src/backup/stores/auxiliary_store.ts";
+import { openAuxiliaryStore } from "../../../src/parts/backup/stores/auxiliary_store.ts";
 
 const WAITING = /Backups resume in about a minute/;
 const FENCED = /another copy of this cluster \(production\)/;

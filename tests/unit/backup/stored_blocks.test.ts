@@ -1,10 +1,10 @@
 /** Tests how the blocks of uploads are stored and pruned, also by several processes at once. */
 import assert from "node:assert/strict";
 import { test } from "node:test";
-import { segmentListName, snapshotListName, StoredBlocks } from "../../../src/backup/snapshot/stored_blocks.ts";
-import { type Manifest, removeSnapshot, sha256Hex, writeManifest } from "../../../src/backup/snapshot/manifest.ts";
-import { FilesystemStore } from "../../../src/backup/stores/filesystem.ts";
-import { expireTransfers } from "../../../src/backup/transfer/expiry.ts";
+import { segmentListName, snapshotListName, StoredBlocks } from "../../../src/parts/backup/snapshot/stored_blocks.ts";
+import { type Manifest, removeSnapshot, sha256Hex, writeManifest } from "../../../src/snapshot/manifest.ts";
+import { FilesystemStore } from "../../../src/snapshot/filesystem_store.ts";
+import { expireTransfers } from "../../../src/snapshot/transfer/expiry.ts";
 import type { Registry } from "../../../src/core/broker_interface.ts";
 import type { Store } from "../../../src/core/store_interface.ts";
 import { Random } from "../../harness/random.ts";

@@ -3,7 +3,7 @@ import assert from "node:assert/strict";
 import { mkdir, stat, writeFile } from "node:fs/promises";
 import { test } from "node:test";
 import { buildJoinInfo, joinCommand, saveJoinInfo } from "../../../src/app/join_info.ts";
-import { formatJoinCommand } from "../../../src/cli/supervisor/join_command.ts";
+import { formatJoinCommand } from "../../../src/parts/site/join_command.ts";
 import { loadConfig } from "../../../src/config/load.ts";
 import { EXIT, MarmotError } from "../../../src/core/errors.ts";
 import { tempFolder } from "../../harness/tmp.ts";

@@ -2,7 +2,7 @@
 import assert from "node:assert/strict";
 import { existsSync } from "node:fs";
 import { test } from "node:test";
-import { SNAPSHOT_KEY } from "../../../src/backup/snapshot/scheduler.ts";
+import { SNAPSHOT_KEY } from "../../../src/snapshot/scheduler.ts";
 import { NODES_KEY } from "../../../src/cluster/status_poll.ts";
 import type { Problem } from "../../../src/core/problems.ts";
 import { checkBackup } from "../../../src/doctor/backup_check.ts";

@@ -2,7 +2,7 @@
 import assert from "node:assert/strict";
 import { mkdirSync } from "node:fs";
 import { test } from "node:test";
-import { FilesystemStore } from "../../../src/backup/stores/filesystem.ts";
+import { FilesystemStore } from "../../../src/snapshot/filesystem_store.ts";
 import { findNodeByName } from "../../../src/cli/commands/connect.ts";
 import { judgeRedundancy, monitorRedundancy } from "../../../src/cluster/broker_redundancy.ts";
 import { removeFromDirectory } from "../../../src/cluster/node_directory.ts";

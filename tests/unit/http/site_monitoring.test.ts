@@ -6,7 +6,7 @@ import type { ProxyReport } from "../../../src/core/proxy_report.ts";
 import { addFindings, DEFAULT_SETTINGS } from "../../../src/doctor/examine.ts";
 import type { FindingKind } from "../../../src/doctor/findings.ts";
 import { renderMetrics } from "../../../src/http/metrics.ts";
-import { RecentFailures } from "../../../src/proxy/recent_failures.ts";
+import { RecentFailures } from "../../../src/parts/proxy/recent_failures.ts";
 import { systemRuntime } from "../../../src/runtime/system_runtime.ts";
 import { readAutoRoutes } from "../../../src/state/auto_routes_file.ts";
 import { findDatabase } from "../../../src/state/data_directory.ts";

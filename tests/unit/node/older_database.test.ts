@@ -2,7 +2,7 @@
 import assert from "node:assert/strict";
 import { DatabaseSync } from "node:sqlite";
 import { test } from "node:test";
-import { cloneDatabase } from "../../../src/backup/snapshot/clone.ts";
+import { cloneDatabase } from "../../../src/snapshot/clone.ts";
 import { EXIT, MarmotError } from "../../../src/core/errors.ts";
 import { startNode } from "../../../src/node/node.ts";
 import { systemRuntime } from "../../../src/runtime/system_runtime.ts";

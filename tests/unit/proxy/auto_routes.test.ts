@@ -2,8 +2,8 @@
 import assert from "node:assert/strict";
 import { appendFileSync } from "node:fs";
 import { test } from "node:test";
-import type { ProxySettings } from "../../../src/proxy/settings.ts";
-import { WritingRoutes } from "../../../src/proxy/writing_routes.ts";
+import type { ProxySettings } from "../../../src/parts/proxy/settings.ts";
+import { WritingRoutes } from "../../../src/parts/proxy/writing_routes.ts";
 import { writeAutoRoutes } from "../../../src/state/auto_routes_file.ts";
 import { waitUntil } from "../../harness/cluster.ts";
 import { GET, startSite } from "../../harness/scripted_site.ts";

@@ -1,9 +1,9 @@
 /** Tests how the proxy judges an application by its front page. */
 import assert from "node:assert/strict";
 import { test } from "node:test";
-import type { Exchange } from "../../../src/proxy/exchange.ts";
-import type { ResponseHead } from "../../../src/proxy/http.ts";
-import { PageHealth } from "../../../src/proxy/page_health.ts";
+import type { Exchange } from "../../../src/parts/proxy/exchange.ts";
+import type { ResponseHead } from "../../../src/parts/proxy/http.ts";
+import { PageHealth } from "../../../src/parts/proxy/page_health.ts";
 import { GET, OK, startSite } from "../../harness/scripted_site.ts";
 
 function setUp(status: number, hasWorkingPeer: boolean) {

@@ -7,7 +7,7 @@ import { Readable } from "node:stream";
 import { test } from "node:test";
 import fc from "fast-check";
 import { Connection } from "../../../src/channel/connection.ts";
-import { BodyReader, HttpError, readRequestHead, readResponseHead, toBytes } from "../../../src/proxy/http.ts";
+import { BodyReader, HttpError, readRequestHead, readResponseHead, toBytes } from "../../../src/parts/proxy/http.ts";
 import { FIRST_SEED, SCALE } from "../../harness/seeds.ts";
 
 const { HTTPParser } = createRequire(import.meta.url)("node:_http_common");

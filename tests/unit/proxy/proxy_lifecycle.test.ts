@@ -4,7 +4,7 @@ import { once } from "node:events";
 import { mkdirSync, writeFileSync } from "node:fs";
 import { test } from "node:test";
 import { ChannelClient } from "../../../src/channel/client.ts";
-import { ProxyContext } from "../../../src/proxy/context.ts";
+import { ProxyContext } from "../../../src/parts/proxy/context.ts";
 import { systemClock } from "../../../src/runtime/system_runtime.ts";
 import { waitUntil } from "../../harness/cluster.ts";
 import { ScriptedServer } from "../../harness/raw_http.ts";

@@ -2,7 +2,7 @@
 import assert from "node:assert/strict";
 import { writeFileSync } from "node:fs";
 import { test } from "node:test";
-import { openDirectoryEvents } from "../../../src/runtime/directory_events.ts";
+import { openDirectoryEvents } from "../../../src/parts/uploads/directory_events.ts";
 import { createSignalMemory } from "../../../src/runtime/event_signal.ts";
 import { GET, POST, startSite } from "../../harness/scripted_site.ts";
 import { tempFolder } from "../../harness/tmp.ts";

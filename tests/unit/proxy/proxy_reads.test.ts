@@ -2,8 +2,8 @@
 import assert from "node:assert/strict";
 import { appendFileSync } from "node:fs";
 import { test } from "node:test";
-import { ApplicationMonitor } from "../../../src/proxy/application.ts";
-import { WritingRoutes } from "../../../src/proxy/writing_routes.ts";
+import { ApplicationMonitor } from "../../../src/parts/proxy/application.ts";
+import { WritingRoutes } from "../../../src/parts/proxy/writing_routes.ts";
 import { systemClock } from "../../../src/runtime/system_runtime.ts";
 import { Peer, ScriptedServer } from "../../harness/raw_http.ts";
 import { GET, OK, POST, startSite } from "../../harness/scripted_site.ts";

@@ -5,7 +5,7 @@ import { randomBytes } from "node:crypto";
 import { test } from "node:test";
 import { setImmediate as nextTurn } from "node:timers/promises";
 import fc from "fast-check";
-import { Spool, SpoolSpace } from "../../../src/proxy/spool.ts";
+import { Spool, SpoolSpace } from "../../../src/parts/proxy/spool.ts";
 import { FIRST_SEED, SCALE } from "../../harness/seeds.ts";
 import { tempFolder } from "../../harness/tmp.ts";
 

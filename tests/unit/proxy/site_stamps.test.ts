@@ -3,7 +3,7 @@ import assert from "node:assert/strict";
 import { mkdirSync, renameSync, rmSync, writeFileSync } from "node:fs";
 import { DatabaseSync } from "node:sqlite";
 import { test } from "node:test";
-import { SiteStamps } from "../../../src/proxy/site_stamps.ts";
+import { SiteStamps } from "../../../src/parts/proxy/site_stamps.ts";
 import { openInotify } from "../../../src/runtime/inotify.ts";
 import { systemClock } from "../../../src/runtime/system_runtime.ts";
 import { setResyncing } from "../../../src/state/resync_marker.ts";

@@ -1,9 +1,9 @@
 /** Tests the migration history tables that frameworks create without a primary key. */
 import assert from "node:assert/strict";
 import { test } from "node:test";
-import { describeUnarchived } from "../../../src/backup/restore/completeness.ts";
-import type { Manifest } from "../../../src/backup/snapshot/manifest.ts";
-import { compareWithSnapshot } from "../../../src/backup/snapshot/table_reports.ts";
+import { describeUnarchived } from "../../../src/parts/backup/restore/completeness.ts";
+import type { Manifest } from "../../../src/snapshot/manifest.ts";
+import { compareWithSnapshot } from "../../../src/parts/backup/snapshot/table_reports.ts";
 import { readAppliedSchema } from "../../../src/schema/cluster_schema.ts";
 import { listExcludedTables } from "../../../src/sqlite/copy/compact.ts";
 import { findTablesLosingData } from "../../../src/sqlite/copy/content_digest.ts";

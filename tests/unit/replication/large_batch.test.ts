@@ -1,7 +1,7 @@
 /** Tests that a batch that would hold the write lock for too long is applied in several transactions. */
 import assert from "node:assert/strict";
 import { test } from "node:test";
-import { cloneDatabase } from "../../../src/backup/snapshot/clone.ts";
+import { cloneDatabase } from "../../../src/snapshot/clone.ts";
 import type { Database } from "../../../src/core/database_interface.ts";
 import { settle } from "../../harness/core_node.ts";
 import { type CorePair, corePair, type CorePairOptions } from "../../harness/core_pair.ts";

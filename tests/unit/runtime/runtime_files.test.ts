@@ -7,7 +7,7 @@ import { open } from "node:fs/promises";
 import process from "node:process";
 import { DatabaseSync } from "node:sqlite";
 import { test } from "node:test";
-import { Spool, SpoolSpace } from "../../../src/proxy/spool.ts";
+import { Spool, SpoolSpace } from "../../../src/parts/proxy/spool.ts";
 import { appendDurably, linkDurably, writeFileAtomic, writeFileAtomicAsync } from "../../../src/runtime/atomic_file.ts";
 import { createFileLocks } from "../../../src/runtime/file_locks.ts";
 import { watchDatabase } from "../../../src/runtime/file_watcher.ts";

@@ -13,7 +13,7 @@ import { createGatewayCertificates } from "../../../src/broker/gateway/certifica
 import { Connection } from "../../../src/channel/connection.ts";
 import { openAddress } from "../../../src/channel/protocol.ts";
 import { GATEWAY_SERVER_NAME } from "../../../src/nats/address.ts";
-import { connectDenoSocket, HAS_DENO_SOCKETS } from "../../../src/runtime/deno_socket.ts";
+import { connectDenoSocket, HAS_DENO_SOCKETS } from "../../../src/parts/proxy/deno_socket.ts";
 import { LISTEN_BACKLOG } from "../../../src/runtime/listen_backlog.ts";
 import { splice } from "../../../src/runtime/splice.ts";
 import { createTlsAdapter } from "../../../src/runtime/tls.ts";

@@ -4,7 +4,7 @@ import { execFileSync } from "node:child_process";
 import { symlinkSync, writeFileSync } from "node:fs";
 import process from "node:process";
 import { test } from "node:test";
-import { startWriteBack } from "../../../src/runtime/write_back.ts";
+import { startWriteBack } from "../../../src/parts/uploads/write_back.ts";
 import { tempFolder } from "../../harness/tmp.ts";
 
 test(

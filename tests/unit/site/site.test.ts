@@ -4,14 +4,14 @@ import { mkdirSync, rmSync, symlinkSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { DatabaseSync } from "node:sqlite";
 import { test } from "node:test";
-import { listAuxiliaries } from "../../../src/site/auxiliary.ts";
-import { FilesystemStore } from "../../../src/backup/stores/filesystem.ts";
-import { listStoredAuxiliaries, openAuxiliaryStore } from "../../../src/backup/stores/auxiliary_store.ts";
+import { listAuxiliaries } from "../../../src/parts/site/auxiliary.ts";
+import { FilesystemStore } from "../../../src/snapshot/filesystem_store.ts";
+import { listStoredAuxiliaries, openAuxiliaryStore } from "../../../src/parts/backup/stores/auxiliary_store.ts";
 import { parseArguments } from "../../../src/cli/parse.ts";
 import { loadConfig } from "../../../src/config/load.ts";
 import { withServeDefaults } from "../../../src/config/serve_defaults.ts";
 import { findSequence, includesPosition, joinPositions, matchPosition } from "../../../src/core/position.ts";
-import { UnlistedDatabases } from "../../../src/state/unlisted_databases.ts";
+import { UnlistedDatabases } from "../../../src/parts/site/unlisted_databases.ts";
 import { tempFolder } from "../../harness/tmp.ts";
 
 test("serve, run and the sidecar accept several databases", () => {

@@ -2,7 +2,7 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import type { AcquireOptions, WriteLease } from "../../../src/core/write_lease_interface.ts";
-import { SiteLease } from "../../../src/site/site_lease.ts";
+import { SiteLease } from "../../../src/parts/site/site_lease.ts";
 
 test("work that waits for the files counts as suspended, so that a migration does not wait for it", async () => {
   const requests: AcquireOptions[] = [];

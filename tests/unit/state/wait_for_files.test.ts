@@ -2,7 +2,7 @@
 import assert from "node:assert/strict";
 import { mkdirSync, utimesSync } from "node:fs";
 import { test } from "node:test";
-import { BlockStore } from "../../../src/state/block_store.ts";
+import { BlockStore } from "../../../src/parts/uploads/block_store.ts";
 import { tempFolder } from "../../harness/tmp.ts";
 
 test("a new block shows as a change of the block store", async () => {

@@ -1,7 +1,7 @@
 /** Simulates a machine with an application, its database and a sidecar with default options. */
 import { mkdirSync, writeFileSync } from "node:fs";
 import { DatabaseSync } from "node:sqlite";
-import { cloneDatabase } from "../../../../src/backup/snapshot/clone.ts";
+import { cloneDatabase } from "../../../../src/snapshot/clone.ts";
 import type { LogFields } from "../../../../src/core/runtime_interface.ts";
 import { listSetAside } from "../../../../src/state/set_aside.ts";
 import { decodeFrame } from "../../../../src/wire/message_codec.ts";

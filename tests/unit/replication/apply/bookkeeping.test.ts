@@ -2,7 +2,7 @@
 import assert from "node:assert/strict";
 import { mkdirSync } from "node:fs";
 import { test } from "node:test";
-import { openStore } from "../../../../src/backup/stores/open_store.ts";
+import { openStore } from "../../../../src/parts/backup/stores/open_store.ts";
 import { WATERMARK_KEY } from "../../../../src/cluster/archive_progress.ts";
 import { getPositionAfterWrites, waitUntilReached } from "../../../../src/http/position.ts";
 import { systemClock, systemRuntime } from "../../../../src/runtime/system_runtime.ts";

@@ -1,7 +1,7 @@
 /** Tests capture gap repair with three nodes, some of which have an outdated copy or schema of the table. */
 import assert from "node:assert/strict";
 import { test } from "node:test";
-import { cloneDatabase } from "../../../../src/backup/snapshot/clone.ts";
+import { cloneDatabase } from "../../../../src/snapshot/clone.ts";
 import { readGaps } from "../../../../src/sqlite/metadata/capture_gaps.ts";
 import type { MergePolicy } from "../../../../src/sqlite/metadata/merge_policy.ts";
 import { decodeMessage } from "../../../../src/wire/message_codec.ts";

@@ -4,7 +4,7 @@ import { mkdirSync } from "node:fs";
 import { DatabaseSync } from "node:sqlite";
 import { test } from "node:test";
 import type { Subscription } from "../../../../src/core/change_stream_interface.ts";
-import { cloneDatabase } from "../../../../src/backup/snapshot/clone.ts";
+import { cloneDatabase } from "../../../../src/snapshot/clone.ts";
 import { SubscriptionLostError } from "../../../../src/core/errors.ts";
 import { RunningNode, startNode } from "../../../../src/node/node.ts";
 import { findRequiredSequences } from "../../../../src/node/stream_recovery.ts";

@@ -1,0 +1,243 @@
+/**
+ * Reads, writes and merges a cluster's archive segments. Consecutive segments form a chain, and a new chain starts
+ * after each gap.
+ */
+import type { Store } from "../../../core/store_interface.ts";
+import {
+  buildSegmentName,
+  decodeSegment,
+  encodeSegment,
+  parseSegmentName,
+  type Segment,
+  type SegmentName,
+} from "./segment.ts";
+import { readWriter } from "../stores/writer_record.ts";
+import { type Watermark, WATERMARK_DIRECTORY } from "../../../cluster/archive_progress.ts";
+
+const ARCHIVE_DIRECTORY = "messages";
+/** Runs of this many segments at one level are merged, up to MAX_MERGED_BYTES and MAX_MERGE_LEVEL. */
+const MERGE_RUN_LENGTH = 16;
+const MAX_MERGED_BYTES = 4 * 1024 * 1024;
+const MAX_MERGE_LEVEL = 3;
+
+/** Consecutive segments without a gap, oldest first. A chain read from the store is never empty. */
+export type SegmentChain = readonly SegmentName[];
+
+/** A segment was merged or removed after it was listed. */
+export class SegmentMissingError extends Error {}
+
+/** A segment cannot be read, and retrying will not help. */
+export class SegmentDamagedError extends Error {}
+/** A segment is intact but requires a newer version of Marmot. */
+class SegmentTooNewError extends SegmentDamagedError {}
+
+/** Returns whether the error indicates actual damage, as opposed to a newer format. */
+export function isDamaged(error: unknown): error is SegmentDamagedError {
+  return error instanceof SegmentDamagedError && !(error instanceof SegmentTooNewError);
+}
+
+export class Archive {
+  /** Recently read or written segments. Merging and searching read the same segments repeatedly. */
+  private readonly cache = new Map<string, Segment>();
+  private cacheBytes = 0;
+
+  constructor(private readonly store: Store, private readonly cluster: string, private readonly signal: AbortSignal) {}
+
+  /** Lists the chains, oldest first. Segments left over from an interrupted merge are omitted. */
+  async listChains(): Promise<SegmentChain[]> {
+    const names = await this.store.list(`${ARCHIVE_DIRECTORY}/${this.cluster}`, this.signal);
+    const all = names.map(parseSegmentName).filter((name) => name !== undefined);
+    const byEnd = Map.groupBy(all, ({ to }) => to);
+    const assigned = new Set<SegmentName>();
+    const chains: SegmentChain[] = [];
+    let since = Infinity;
+    for (const end of all.toSorted((a, b) => b.until - a.until || b.last - a.last)) {
+      if (end.until > since || assigned.has(end)) continue;
+      const chain = buildChain(end, byEnd, assigned);
+      chains.push(chain);
+      since = chain[0]!.since;
+    }
+    return chains.reverse();
+  }
+
+  async read({ name }: SegmentName): Promise<Segment> {
+    const cached = this.cache.get(name);
+    if (cached !== undefined) return cached;
+    const path = this.segmentPath(name);
+    const data = await this.store.get(path, this.signal);
+    if (data === undefined) throw new SegmentMissingError(`${path} is missing`);
+    const segment = decodeSegment(data);
+    if (typeof segment === "object") return this.addToCache(name, segment);
+    if (segment !== undefined) throw new SegmentTooNewError(`${path} cannot be read: ${segment}`);
+    throw new SegmentDamagedError(`${path} is damaged`);
+  }
+
+  /** Returns the chain's last undamaged segment and its index, or undefined if all segments are damaged. */
+  async readLastIntact(
+    chain: SegmentChain,
+  ): Promise<{ readonly index: number; readonly segment: Segment } | undefined> {
+    for (let index = chain.length - 1; index >= 0; index--) {
+      try {
+        return { index, segment: await this.read(chain[index]!) };
+      } catch (error) {
+        if (!isDamaged(error)) throw error;
+      }
+    }
+    return undefined;
+  }
+
+  /**
+   * Stores a segment and returns its name.
+   * @param since The time of the preceding message, or of the snapshot at which the chain starts.
+   */
+  async write(segment: Segment, since: number, level = 0): Promise<SegmentName> {
+    const name = buildSegmentName(segment, since, level);
+    await this.store.put(this.segmentPath(name.name), encodeSegment(segment), this.signal);
+    this.addToCache(name.name, segment);
+    return name;
+  }
+
+  /** Returns whether the segment is still in the store, bypassing the cache. */
+  async has({ name }: SegmentName): Promise<boolean> {
+    return await this.store.has(this.segmentPath(name), this.signal);
+  }
+
+  async remove({ name }: SegmentName): Promise<void> {
+    this.evict(name);
+    await this.store.remove(this.segmentPath(name), this.signal);
+  }
+
+  /** Returns the index of the first segment needed to replay from `sequences`, or -1 if the chain starts later. */
+  async findStartIndex(chain: SegmentChain, sequences: readonly number[]): Promise<number> {
+    const sum = sequences.reduce((sum, sequence) => sum + sequence, 0);
+    // With several shards, the sum is only an upper bound for the index, so check each shard.
+    for (let index = chain.findLastIndex(({ first }) => first <= sum); index >= 0; index--) {
+      const { from } = await this.read(chain[index]!);
+      if (from.every(({ sequence }, shard) => sequence <= (sequences[shard] ?? 0))) return index;
+    }
+    return -1;
+  }
+
+  /**
+   * Merges one run of segments if possible, and returns the resulting chain. The last segment is never merged, because
+   * an archiver may be continuing from it.
+   */
+  async merge(chain: SegmentChain): Promise<SegmentChain> {
+    const run = selectMergeRun(chain.slice(0, -1));
+    if (run.length < 2) return chain;
+    const segments: Segment[] = [];
+    for (const name of run) segments.push(await this.read(name));
+    const [first, last] = [segments[0]!, segments.at(-1)!];
+    const combined = { ...last, from: first.from, entries: segments.flatMap(({ entries }) => entries) };
+    const merged = await this.write(combined, run[0]!.since, run[0]!.level + 1);
+    for (const name of run) await this.remove(name);
+    return chain.toSpliced(chain.indexOf(run[0]!), run.length, merged);
+  }
+
+  /** Records that the archive is up to date. In an idle cluster there are no new segments to show this. */
+  async writeWatermark(watermark: Watermark): Promise<void> {
+    await this.store.put(
+      `${WATERMARK_DIRECTORY}/${this.cluster}`,
+      new TextEncoder().encode(JSON.stringify(watermark)),
+      this.signal,
+    );
+  }
+
+  /**
+   * Returns the newest intact watermark. While the cluster is idle, that is the one in its writer record. Without any,
+   * the archive counts as complete only up to its last message.
+   */
+  async readWatermark(): Promise<Watermark | undefined> {
+    const own = (await this.readWatermarks(`${WATERMARK_DIRECTORY}/${this.cluster}`))[0];
+    const renewed = (await readWriter(this.store, this.cluster, this.signal))?.watermark;
+    return (renewed?.time ?? 0) > (own?.time ?? 0) ? renewed : own;
+  }
+
+  /**
+   * Records where streams that were reinitialized had ended, with their last watermark. Otherwise the idle time after a
+   * chain's last message could not be told from missing changes.
+   */
+  async recordStreamEnd(end: Watermark): Promise<void> {
+    const known = await this.readStreamEnds();
+    if (known.some(({ time }) => time === end.time)) return;
+    const ends = known.concat(await this.readWatermark() ?? [], end);
+    await this.store.put(this.streamEndsName, new TextEncoder().encode(JSON.stringify(ends)), this.signal);
+  }
+
+  readStreamEnds(): Promise<Watermark[]> {
+    return this.readWatermarks(this.streamEndsName);
+  }
+
+  private get streamEndsName(): string {
+    return `${WATERMARK_DIRECTORY}/${this.cluster}.ends`;
+  }
+
+  /** Returns the intact watermarks of an object that has one or a list. */
+  private async readWatermarks(name: string): Promise<Watermark[]> {
+    const data = await this.store.get(name, this.signal);
+    if (data === undefined) return [];
+    try {
+      const watermarks: Watermark[] = [JSON.parse(new TextDecoder().decode(data))].flat();
+      return watermarks.filter(({ time, positions }) =>
+        Array.isArray(positions) && [time, ...positions].every(Number.isFinite)
+      );
+    } catch {
+      return [];
+    }
+  }
+
+  private segmentPath(name: string): string {
+    return `${ARCHIVE_DIRECTORY}/${this.cluster}/${name}`;
+  }
+
+  private addToCache(name: string, segment: Segment): Segment {
+    this.evict(name);
+    this.cache.set(name, segment);
+    this.cacheBytes += parseSegmentName(name)!.bytes;
+    for (const oldest of this.cache.keys()) {
+      if (this.cacheBytes <= MAX_MERGED_BYTES || oldest === name) break;
+      this.evict(oldest);
+    }
+    return segment;
+  }
+
+  private evict(name: string): void {
+    if (this.cache.delete(name)) this.cacheBytes -= parseSegmentName(name)!.bytes;
+  }
+}
+
+/**
+ * Builds the chain that ends at `end`.
+ * @param assigned The segments that already belong to a chain. This chain's segments are added to it.
+ */
+function buildChain(
+  end: SegmentName,
+  byEnd: ReadonlyMap<string, SegmentChain>,
+  assigned: Set<SegmentName>,
+): SegmentChain {
+  const chain: SegmentName[] = [];
+  for (let next: SegmentName | undefined = end; next !== undefined;) {
+    chain.push(next);
+    assigned.add(next);
+    const { from, since }: SegmentName = next;
+    // A merged segment and its last input have the same end. Prefer the merged segment, which starts earlier.
+    next = byEnd.get(from)?.filter((b) => b.until <= since && !assigned.has(b))
+      .sort((a, b) => a.first - b.first)[0];
+  }
+  return chain.reverse();
+}
+
+/** Selects a run of segments to merge, starting with the lowest level, which has the most segments. */
+function selectMergeRun(chain: SegmentChain): SegmentChain {
+  for (let level = 0; level < MAX_MERGE_LEVEL; level++) {
+    for (let start = 0; start + MERGE_RUN_LENGTH <= chain.length; start++) {
+      const run = chain.slice(start, start + MERGE_RUN_LENGTH);
+      if (run.some((name) => name.level !== level)) continue;
+      let bytes = 0;
+      const overflowIndex = run.findIndex((name) => (bytes += name.bytes) > MAX_MERGED_BYTES);
+      const selected = overflowIndex < 0 ? run : run.slice(0, overflowIndex);
+      if (selected.length > 1) return selected;
+    }
+  }
+  return [];
+}

@@ -1,0 +1,163 @@
+/**
+ * Stores and evaluates table reports. The change archive contains only captured row changes, so each node reports all
+ * other changes to the store. A restore compares the reports with its snapshot to find the tables it cannot reproduce.
+ */
+import { EXIT, MarmotError } from "../../../core/errors.ts";
+import type { Store } from "../../../core/store_interface.ts";
+import { isUncapturedHistoryTable } from "../../../core/table_filter.ts";
+import type { TableState } from "../../../sqlite/copy/table_states.ts";
+import type { Manifest } from "../../../snapshot/manifest.ts";
+
+const REPORTS_DIRECTORY = "tables";
+const REPORT_NAME_PATTERN = /^(\w+)-(\d+)-(\d+)-(\d+)\.json$/;
+/** Running nodes report after every snapshot. A node that has been silent this long is considered retired. */
+const RETIRED_AFTER_MS = 48 * 3_600_000;
+
+/** The property names are part of the stored format. Times are in milliseconds since the epoch. */
+export interface TableReport {
+  readonly node: string;
+  /** Orders one node's reports independently of its clock. */
+  readonly serial: number;
+  /** The tables reached this state between `since` and `time`. */
+  readonly since: number;
+  readonly time: number;
+  readonly tables: readonly TableState[];
+  /** When the node last saw each table change, including tables that were dropped. */
+  readonly changed: readonly (readonly [table: string, time: number])[];
+}
+
+export interface IncompleteTable {
+  readonly table: string;
+  readonly cause: "schema" | "gap" | "uncaptured" | "other-node" | "parked";
+}
+
+/** Lists the differences between two states of the same database. */
+export function diffTables(before: readonly TableState[], after: readonly TableState[]): IncompleteTable[] {
+  return pairByName(before, after).flatMap(([table, old, current]): IncompleteTable[] => {
+    if (old === undefined || old.definition !== current?.definition) return [{ table, cause: "schema" }];
+    if (old.generation !== current.generation) return [{ table, cause: "gap" }];
+    return contentsDiffer(old, current) ? [{ table, cause: "uncaptured" }] : [];
+  });
+}
+
+/** Lists the tables whose reported state cannot be reached from the snapshot by replaying archived changes. */
+export function compareWithSnapshot(
+  snapshot: Manifest,
+  report: Pick<TableReport, "node" | "tables" | "changed">,
+): IncompleteTable[] {
+  const changed = new Map(report.changed);
+  const changedLater = (table: string) => (changed.get(table) ?? 0) > Date.parse(snapshot.startedAt ?? snapshot.time);
+  if (snapshot.tables === undefined) {
+    return [...changed.keys()].filter(changedLater).map((table) => ({ table, cause: "gap" }));
+  }
+  if (snapshot.node === report.node) return diffTables(snapshot.tables, report.tables);
+  // Nodes migrate at different times, and a repaired capture gap is in the archive, so not every difference is a loss.
+  return pairByName(snapshot.tables, report.tables).flatMap(([table, stored, current]): IncompleteTable[] => {
+    if (stored?.definition !== current?.definition && changedLater(table)) return [{ table, cause: "schema" }];
+    if (current?.hasGap) return [{ table, cause: changedLater(table) ? "gap" : "other-node" }];
+    if (current?.contents === undefined) return [];
+    const [rows, storedRows] = [current.contents[0], stored?.contents?.[0] ?? 0];
+    // Migration history tables contain each node's own timestamps.
+    if (isUncapturedHistoryTable(table)) {
+      return rows !== storedRows && changedLater(table) ? [{ table, cause: "uncaptured" }] : [];
+    }
+    if (stored !== undefined && !contentsDiffer(stored, current)) return [];
+    const hasOwnRows = rows > storedRows || changedLater(table) || (rows > 0 && changed.has(table));
+    return hasOwnRows ? [{ table, cause: "other-node" }] : [];
+  });
+}
+
+function contentsDiffer({ contents: a }: TableState, { contents: b }: TableState): boolean {
+  return a !== undefined && b !== undefined && String(a) !== String(b);
+}
+
+function pairByName(left: readonly TableState[], right: readonly TableState[]) {
+  const byName = (states: readonly TableState[]) => new Map(states.map((state) => [state.name, state]));
+  const [a, b] = [byName(left), byName(right)];
+  return [...new Set([...a.keys(), ...b.keys()])].map((name) => [name, a.get(name), b.get(name)] as const);
+}
+
+type ReportName = Pick<TableReport, "node" | "serial" | "since" | "time">;
+
+/** The table reports of one cluster. */
+export class TableReports {
+  constructor(private readonly store: Store, private readonly cluster: string, private readonly signal: AbortSignal) {}
+
+  async write(report: TableReport): Promise<void> {
+    await this.store.put(this.reportPath(report), new TextEncoder().encode(JSON.stringify(report)), this.signal);
+  }
+
+  /** Returns the node's last serial number and, unless it is damaged, its last report. */
+  async readLast(node: string): Promise<{ serial: number; report: TableReport | undefined }> {
+    const name = (await this.listByNode()).get(node)?.at(-1);
+    return { serial: name?.serial ?? 0, report: name && await this.read(name) };
+  }
+
+  /** Lists the tables that a restore from `snapshot` to time `at` cannot reproduce. A table may appear repeatedly. */
+  async findIncomplete(snapshot: Manifest, at: number): Promise<IncompleteTable[]> {
+    const found: IncompleteTable[] = [];
+    for (const [node, names] of await this.listByNode()) {
+      const earliest = Date.parse(snapshot.startedAt ?? snapshot.time) -
+        (node === snapshot.node ? 0 : RETIRED_AFTER_MS);
+      const current = names.findLastIndex(({ time }) => time <= at);
+      // Later reports count too if their changes may have happened before `at`.
+      for (const name of names.slice(Math.max(0, current))) {
+        if (name.since > at || name.time < earliest) continue;
+        const report = await this.read(name);
+        if (report === undefined) throw this.damagedReportError(name);
+        // Rows are scanned less often than the schema, so such a report may repeat schema changes known to be later.
+        const rowsOnly = names.some(({ serial, since }, index) =>
+          index > current && serial < name.serial && since > at
+        );
+        const uncaptured = new Set(
+          snapshot.tables?.filter(({ kind }) => kind === "uncaptured").map(({ name }) => name),
+        );
+        found.push(...compareWithSnapshot(snapshot, report).filter(({ table }) => !rowsOnly || uncaptured.has(table)));
+      }
+    }
+    return found;
+  }
+
+  /** Removes the reports that no recovery point from time `oldest` onwards needs. */
+  async prune(oldest: number): Promise<void> {
+    for (const names of (await this.listByNode()).values()) {
+      const current = names.findLastIndex(({ time }) => time <= oldest);
+      const unused = names.filter(({ time }, index) => time < oldest - (index < current ? 0 : RETIRED_AFTER_MS));
+      for (const name of unused) await this.store.remove(this.reportPath(name), this.signal);
+    }
+  }
+
+  private async listByNode(): Promise<Map<string, ReportName[]>> {
+    const names = (await this.store.list(`${REPORTS_DIRECTORY}/${this.cluster}`, this.signal)).flatMap((name) => {
+      const [, node, serial, since, time] = REPORT_NAME_PATTERN.exec(name) ?? [];
+      return node === undefined ? [] : [{ node, serial: Number(serial), since: Number(since), time: Number(time) }];
+    });
+    return Map.groupBy(names.sort((a, b) => a.serial - b.serial || a.time - b.time), ({ node }) => node);
+  }
+
+  /** Returns undefined if the report is missing or damaged. */
+  private async read(name: ReportName): Promise<TableReport | undefined> {
+    const data = await this.store.get(this.reportPath(name), this.signal);
+    try {
+      const report = JSON.parse(new TextDecoder().decode(data));
+      return Array.isArray(report?.tables) && Array.isArray(report.changed) ? report : undefined;
+    } catch (error) {
+      if (error instanceof SyntaxError) return undefined;
+      throw error;
+    }
+  }
+
+  private damagedReportError(name: ReportName): MarmotError {
+    return new MarmotError(
+      `Cannot check whether the restore is complete: ${
+        this.reportPath(name)
+      } in ${this.store.description} is damaged. ` +
+        "Delete that file to restore without it, or use --snapshot.",
+      EXIT.refused,
+    );
+  }
+
+  private reportPath({ node, serial, since, time }: ReportName): string {
+    return `${REPORTS_DIRECTORY}/${this.cluster}/${node}-${serial}-${since}-${time}.json`;
+  }
+}

@@ -1,0 +1,90 @@
+/** Polls a live database for its table states, as cheaply as possible. */
+import { existsSync } from "node:fs";
+import { setImmediate as yieldToEventLoop } from "node:timers/promises";
+import type { Database } from "../../../core/database_interface.ts";
+import type { Log, Runtime } from "../../../core/runtime_interface.ts";
+import { readModificationTimes } from "../../../sqlite/copy/online_copy.ts";
+import {
+  readSchemaStamp,
+  readTableStates,
+  type RunRead,
+  scanTableStates,
+  type TableState,
+} from "../../../sqlite/copy/table_states.ts";
+import { openDatabase } from "../../../sqlite/driver/connection.ts";
+import { retryDatabase } from "../../../sqlite/driver/retry.ts";
+
+/** Returns a RunRead that lets replication proceed between reads. */
+export function cooperativeReads(
+  path: string,
+  runtime: Pick<Runtime, "clock" | "log">,
+  signal: AbortSignal,
+  pause: () => Promise<unknown> = yieldToEventLoop,
+): RunRead {
+  // Waiting for a lock is routine here, and replication already reports a lock that is held for too long.
+  const debug: Log["debug"] = (message, fields) => runtime.log.debug(message, fields);
+  const quiet = { clock: runtime.clock, log: { debug, info: debug, warn: debug, error: debug } };
+  return async (read) => {
+    await pause();
+    signal.throwIfAborted();
+    return await retryDatabase(read, path, quiet, signal);
+  };
+}
+
+export class TableWatcher {
+  /** When the scan before the last one began. Row changes that the last scan found happened after this time. */
+  rowsChangedSince = Date.now();
+  /** No rows are known to have changed between the last scan and this time. */
+  scannedAt = Date.now();
+  private states: readonly TableState[] = [];
+  private contents = new Map<string, TableState["contents"]>();
+  private schemaStamp = "";
+  /** The file's modification times at the last two polls of each kind. */
+  private readonly modified = { schema: ["", ""], rows: ["", ""] };
+
+  constructor(private readonly path: string, private readonly run: RunRead) {}
+
+  /** Returns the current schema, with the row digests from the last scan. */
+  async readStates(): Promise<TableState[]> {
+    await this.ifModified("schema", (db) =>
+      this.run(() => {
+        const stamp = `${db.inode} ${readSchemaStamp(db)}`;
+        if (stamp !== this.schemaStamp || this.states.some(({ hasGap }) => hasGap)) this.states = readTableStates(db);
+        this.schemaStamp = stamp;
+      }));
+    return this.states.map((state) =>
+      state.kind === "uncaptured" ? { ...state, contents: this.contents.get(state.name) } : state
+    );
+  }
+
+  /** Updates the row digests of uncaptured tables. */
+  async scanRows(): Promise<void> {
+    const started = Date.now();
+    let isComplete = true;
+    if (!(await this.readStates()).some(({ kind }) => kind === "uncaptured")) {
+      this.scannedAt = started;
+      return;
+    }
+    this.rowsChangedSince = this.scannedAt;
+    await this.ifModified("rows", async (db) => {
+      const stamp = await this.run(() => readSchemaStamp(db));
+      try {
+        this.contents = new Map((await scanTableStates(db, this.run)).map(({ name, contents }) => [name, contents]));
+      } catch (error) {
+        // A migration may drop a table during the scan. It also modifies the file, so the next poll scans again.
+        if (stamp === await this.run(() => readSchemaStamp(db))) throw error;
+        isComplete = false;
+      }
+    });
+    if (isComplete) this.scannedAt = started;
+  }
+
+  /** Reads twice per modification time, because a commit can become visible after the time was set. */
+  private async ifModified(poll: "schema" | "rows", read: (db: Database) => Promise<void>): Promise<void> {
+    const times = String(readModificationTimes(this.path));
+    if (this.modified[poll].every((seen) => seen === times) || !existsSync(this.path)) return;
+    using db = openDatabase(this.path, { readOnly: true });
+    await read(db);
+    this.modified[poll] = [this.modified[poll][1]!, times];
+  }
+}

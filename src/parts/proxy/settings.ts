@@ -1,0 +1,28 @@
+/** Defines the proxy's settings. They are plain data, because they are passed to its thread. */
+import type { HostPort } from "../../config/value_parsers.ts";
+
+/** A load balancer that checks every second notices within this time that the health check fails. */
+export const LEAVE_MS = 3_000;
+
+export interface ProxySettings {
+  readonly listen: HostPort;
+  /** The application's address. */
+  readonly target: HostPort;
+  readonly writeRules: readonly string[];
+  readonly readRules: readonly string[];
+  /** Every read first waits for all confirmed writes. */
+  readonly areReadsFresh: boolean;
+  /** Writes are forwarded without the lease while the broker is unreachable. */
+  readonly acceptsOffline: boolean;
+  /** Write requests run on the node that holds the lease. */
+  readonly isForwarding?: boolean;
+  readonly maxHoldMs: number;
+  readonly maxBodyBytes: number;
+  /** The addresses and networks of the front ends whose forwarding headers are kept. */
+  readonly trusted: readonly string[];
+  readonly dbPath: string;
+  /** The data directory, which has the node's channel and the spooled bodies. */
+  readonly folder: string;
+  /** The memory of the `EventSignal` for the directories of `--files`. */
+  readonly fileEvents?: SharedArrayBuffer;
+}

@@ -1,0 +1,152 @@
+/**
+ * Maps replicated paths to the directories of `--files`, without ever leaving them. A path starts with its directory's
+ * name, so /srv/site/uploads/a.png is "uploads/a.png" on every node, wherever the directory is.
+ */
+import { lstatSync, realpathSync, type Stats } from "node:fs";
+import { basename, dirname, join, resolve, sep } from "node:path";
+import { errorMessage, EXIT, MarmotError } from "../../core/errors.ts";
+import { createDirectoryDurably } from "../../runtime/atomic_file.ts";
+import type { FileStatus } from "./file_status.ts";
+import { LiveDatabases, readSize } from "./live_databases.ts";
+
+export const TEMPORARY_PREFIX = ".marmot-partial-";
+/** Marks a file that is not stored and cannot be moved to the data directory, which is on another volume. */
+export const DISPLACED_PREFIX = ".marmot-displaced-";
+/** The umask restricts it, as for the directories that the application creates. */
+export const DIRECTORY_MODE = 0o777;
+const JOURNAL_SUFFIX = /-(wal|shm|journal|marmot)$/;
+const DATABASE_SUFFIX = /\.(db|sqlite3?)$/;
+
+/** A path is not replicated, for the reason in the message. */
+export class SkippedError extends Error {}
+
+/** The entry is no upload, and any program may have made it, so it is reported without failing a request. */
+export class ForeignEntryError extends SkippedError {}
+
+class OpenDatabaseError extends ForeignEntryError {
+  readonly code = "EBUSY";
+}
+
+export interface Location {
+  /** The absolute path, which may not exist. */
+  readonly file: string;
+  readonly stats: Stats | undefined;
+  /** The closest existing directory above the path. */
+  readonly parent: string;
+  /** Changes if the directory of `--files` is replaced, or another file system is mounted above the path. */
+  readonly volume: string;
+  /** The owner of the directory of `--files`. */
+  readonly owner: Pick<Stats, "uid" | "gid"> | undefined;
+}
+
+export class Directories {
+  /** The real path of each directory, by name. */
+  readonly roots = new Map<string, string>();
+  private readonly reservedParents: ReadonlySet<string>;
+  private readonly liveDatabases = new LiveDatabases();
+
+  /**
+   * Creates the directories that are missing.
+   * @param reserved the real paths of the site's databases and of a local backup store
+   * @throws MarmotError (usage)
+   */
+  constructor(directories: readonly string[], private readonly reserved: readonly string[]) {
+    this.reservedParents = new Set(reserved.map((path) => dirname(path)));
+    for (const directory of directories) {
+      const refuse = (reason: string) => new MarmotError(`Cannot use --files ${directory}: ${reason}.`, EXIT.usage);
+      const name = basename(resolve(directory));
+      if (name === "") throw refuse("it is the whole file system. Name the directory that holds the uploads");
+      if (this.roots.has(name)) throw refuse("another directory has the same name. Pass a link with another name");
+      try {
+        createDirectoryDurably(directory, DIRECTORY_MODE);
+      } catch (error) {
+        throw refuse(`${errorMessage(error)}. Name a directory that this user can write`);
+      }
+      const root = realpathSync(directory);
+      const other = this.roots.values().find((other) => contains(root, other) || contains(other, root));
+      if (other !== undefined) throw refuse(`it overlaps ${other}. List only the outer directory`);
+      if (reserved.some((path) => contains(path, root) || contains(`${path}-marmot`, root))) {
+        throw refuse("it holds Marmot's own data. Name the directory that holds the uploads");
+      }
+      this.roots.set(name, root);
+    }
+  }
+
+  /** Returns true for what is skipped silently: temporary files, and the databases next to those of the site. */
+  isIgnored(directory: string, name: string): boolean {
+    if (name.startsWith(TEMPORARY_PREFIX) || name.startsWith(DISPLACED_PREFIX) || name === "lost+found") return true;
+    if (!this.reservedParents.has(directory)) return false;
+    const stem = name.replace(JOURNAL_SUFFIX, "");
+    return DATABASE_SUFFIX.test(stem) || this.reserved.includes(join(directory, stem));
+  }
+
+  /** Returns the absolute path without checking it. Use it only for paths that were found on this node's disk. */
+  toAbsolute(path: string): string {
+    const [name, ...names] = path.split("/");
+    return join(this.roots.get(name!)!, ...names);
+  }
+
+  /**
+   * For a path that ends with a slash, `stats` is only set for a directory.
+   * @throws SkippedError unless the path stays inside its directory and passes through no link
+   */
+  locate(path: string): Location {
+    const [rootName, ...names] = path.split("/");
+    if (isDirectoryPath(path) && names.length > 1) names.pop();
+    let file = this.roots.get(rootName!);
+    if (file === undefined) throw new SkippedError("this node lacks its directory; add it with --files");
+    let stats = lstatSync(file, { throwIfNoEntry: false });
+    let [parent, device] = [file, stats?.dev];
+    const root = stats;
+    for (const name of names) {
+      if (!isPlainName(name) || this.isIgnored(file, name)) throw new SkippedError("its path is not allowed");
+      if (stats?.isSymbolicLink()) break;
+      if (stats?.isDirectory()) [parent, device] = [file, stats.dev];
+      file = join(file, name);
+      stats = stats?.isDirectory() ? lstatSync(file, { throwIfNoEntry: false }) : undefined;
+    }
+    if (stats !== undefined && !stats.isFile() && !stats.isDirectory()) {
+      throw new ForeignEntryError("links and special files are not replicated; pass a linked directory to --files");
+    }
+    if (isDirectoryPath(path) && stats?.isFile()) stats = undefined;
+    return { file, stats, parent, owner: root, volume: `${root?.ino}:${stats?.isDirectory() ? stats.dev : device}` };
+  }
+
+  /** Like `locate`, but `stats` is only set for a regular file. */
+  locateFile(path: string): Location {
+    if (!path.includes("/")) throw new SkippedError("its path is not allowed");
+    const location = this.locate(path);
+    const { file, stats } = location;
+    const stem = file.replace(JOURNAL_SUFFIX, "");
+    if (this.liveDatabases.has(stem, stem === file && stats?.isFile() ? stats.size : readSize(stem))) {
+      throw new OpenDatabaseError("it belongs to an open SQLite database; list that as a database of the site");
+    }
+    return stats?.isDirectory() ? { ...location, stats: undefined } : location;
+  }
+}
+
+export function isDirectoryPath(path: string): boolean {
+  return path.endsWith("/");
+}
+
+export function fingerprintOf(stats: FileStatus): string {
+  // The size and times of a directory follow its entries.
+  if (stats.isDirectory()) return `0 0 ${stats.mode} 0 0`;
+  return `${stats.ino} ${stats.size} ${stats.mode} ${Math.floor(stats.mtimeMs)} ${Math.floor(stats.ctimeMs)}`;
+}
+
+export function parseFingerprint(
+  fingerprint: string,
+): Pick<FileStatus, "ino" | "size" | "mode" | "mtimeMs" | "ctimeMs"> {
+  const [ino = NaN, size = NaN, mode = NaN, mtimeMs = NaN, ctimeMs = NaN] = fingerprint.split(" ").map(Number);
+  return { ino, size, mode, mtimeMs, ctimeMs };
+}
+
+export function isPlainName(name: string): boolean {
+  // Windows has a second separator, names streams with a colon, and drops trailing dots and spaces.
+  return !/^\.{0,2}$/.test(name) && !name.includes("\0") && (sep === "/" || !/[\\:]|[. ]$/.test(name));
+}
+
+function contains(outer: string, inner: string): boolean {
+  return (inner + sep).startsWith(outer + sep);
+}

@@ -1,0 +1,68 @@
+/** Writes the files of a restored site next to its main database. */
+import { existsSync, readdirSync, rmSync, statSync } from "node:fs";
+import { basename, dirname, join } from "node:path";
+import { errorMessage } from "../../core/errors.ts";
+import { FileTables } from "./sqlite/file_tables.ts";
+import { BlockStore, digestOf } from "./block_store.ts";
+import { placeFile } from "./apply.ts";
+import { Directories, isDirectoryPath, isPlainName, TEMPORARY_PREFIX } from "./directories.ts";
+import { placeDirectory } from "./directory_rows.ts";
+import { isFileError } from "./local_changes.ts";
+import { writeFileAtomic } from "../../runtime/atomic_file.ts";
+
+export interface ExtractedDirectory {
+  readonly path: string;
+  /** The number of files written, or null if the directory was left alone because it is not empty. */
+  readonly files: number | null;
+  /** The files that could not be written, each with its reason. */
+  readonly failures: readonly string[];
+}
+
+/** @param databases the real paths of the site's restored databases, starting with the main one */
+export async function extractFiles(
+  filesPath: string,
+  databases: readonly string[],
+  signal: AbortSignal,
+): Promise<ExtractedDirectory[]> {
+  using tables = new FileTables(filesPath);
+  const source = { tables, blocks: { store: new BlockStore(filesPath) } };
+  const home = dirname(databases[0]!);
+  const results: ExtractedDirectory[] = [];
+  const versions = tables.listVersions();
+  // Marks a directory that was empty before an interrupted restore of the same files.
+  const markerName = TEMPORARY_PREFIX + digestOf(new TextEncoder().encode([...versions].join()));
+  for (const [name, paths] of Map.groupBy(versions.keys(), (path) => path.split("/")[0]!)) {
+    if (!isPlainName(name)) {
+      results.push({ path: home, files: 0, failures: paths.map((path) => `${path}: its path is not allowed`) });
+      continue;
+    }
+    // Rails keeps its databases in the directory of its uploads.
+    const root = basename(home) === name ? home : join(home, name);
+    const isFile = statSync(root, { throwIfNoEntry: false })?.isDirectory() === false;
+    const directories = new Directories(isFile ? [] : [root], databases);
+    const marker = join(root, markerName);
+    if (isFile || (!existsSync(marker) && readdirSync(root).some((entry) => !directories.isIgnored(root, entry)))) {
+      results.push({ path: root, files: null, failures: [] });
+      continue;
+    }
+    writeFileAtomic(marker, "");
+    const failures: string[] = [];
+    let files = 0;
+    for (const path of paths.sort()) {
+      try {
+        if (isDirectoryPath(path)) {
+          placeDirectory(tables.find(path)!, directories.locate(path));
+          continue;
+        }
+        await placeFile(source, tables.find(path)!, directories.locateFile(path), signal);
+        files++;
+      } catch (error) {
+        if (!isFileError(error)) throw error;
+        failures.push(`${path}: ${errorMessage(error)}`);
+      }
+    }
+    rmSync(marker);
+    results.push({ path: root, files, failures });
+  }
+  return results;
+}

@@ -1,0 +1,370 @@
+/** Keeps the directories of `--files` equal to their replicated database, by deciding when to capture and to apply. */
+import { join } from "node:path";
+import { sleepUnlessAborted, untilAborted } from "../../core/async.ts";
+import type { Broker } from "../../core/broker_interface.ts";
+import { errorMessage } from "../../core/errors.ts";
+import type { Condition, Problems } from "../../core/problems.ts";
+import { retryBroker } from "../../core/retry.ts";
+import type { Runtime } from "../../core/runtime_interface.ts";
+import { type BackgroundTask, Notifier, runTask } from "../../core/task_runner.ts";
+import { timeUntilTick } from "../../core/ticks.ts";
+import { OutcomeUnknownError } from "../../core/write_lease_interface.ts";
+import type { DirectoryEvents } from "./directory_events.ts";
+import { FileTables } from "./sqlite/file_tables.ts";
+import { PlacedFiles } from "./sqlite/placed_files.ts";
+import { BlockStore } from "./block_store.ts";
+import { BACKLOG_INTERVAL_MS } from "../../state/file_backlog.ts";
+import { Backlog } from "./backlog.ts";
+import { BlockExchange } from "./block_exchange.ts";
+import { BlockUpkeep } from "./block_upkeep.ts";
+import { FileCapture } from "./capture.ts";
+import type { SyncContext } from "./context.ts";
+import type { Directories } from "./directories.ts";
+import { Failures } from "./failures.ts";
+import { upgradeFormat } from "./format.ts";
+import { ImportRecords } from "./import_records.ts";
+import { IncomingFiles } from "./incoming.ts";
+import { recordCleanStop, recordStart } from "./last_run.ts";
+import { LocalChanges } from "./local_changes.ts";
+import { NewFiles } from "./new_files.ts";
+import { OutgoingFiles } from "./outgoing.ts";
+import { PathLocks } from "./path_locks.ts";
+import { Readiness, VOLUME_PROBLEM } from "./readiness.ts";
+import { FileUndo } from "./undo.ts";
+
+/** A volume that is mounted over a directory causes no event. */
+const MOUNT_CHECK_INTERVAL_MS = 1_000;
+/** Covers an event that has failed to wake a task. */
+const FALLBACK_INTERVAL_MS = 10_000;
+/** Outside a confirmation, a file is captured once it has not changed for this long. */
+const QUIET_MS = 500;
+/** A file that is never quiet is captured after this time, or else reported. */
+const MAX_DELAY_MS = 30_000;
+const RETRY_INTERVAL_MS = 5_000;
+const ANNOUNCE_INTERVAL_MS = 500;
+const SCAN_INTERVAL_MS = 600_000;
+/** A node that lacks blocks and has no broker starts without their files after this time. */
+const OFFLINE_START_MS = 10_000;
+const TRANSIENT_ERRORS = ["EMFILE", "ENFILE", "ENOMEM", "EIO", "ENOSPC", "EBUSY"];
+
+export interface FileSyncOptions extends Pick<Runtime, "clock" | "log" | "random"> {
+  readonly directories: Directories;
+  /** The node that replicates the files' database. */
+  readonly node: {
+    readonly id: string;
+    readonly dbPath: string;
+    readonly joined: Promise<Broker>;
+    readonly problems: Problems;
+    readonly activity: Notifier;
+    readonly writeLease: SyncContext["lease"];
+  };
+  /** Holds this node's record of its files, and the displaced ones. */
+  readonly folder: string;
+  readonly isReadOnly: boolean;
+  /** The file sync closes it. Without it, every confirmation scans the directories. */
+  readonly events: DirectoryEvents | undefined;
+}
+
+export class FileSync {
+  readonly newFiles: NewFiles;
+  readonly readiness: Readiness;
+  private readonly context: SyncContext;
+  private readonly closing = new AbortController();
+  private readonly changes: LocalChanges;
+  private readonly capture: FileCapture;
+  private readonly unapplied: Failures;
+  private readonly uncaptured: Failures;
+  private readonly incoming: IncomingFiles;
+  private readonly outgoing: OutgoingFiles;
+  private readonly undo: FileUndo;
+  private readonly backlog: Backlog;
+  private readonly imports: ImportRecords;
+  private readonly upkeep: BlockUpkeep;
+  private broker: Broker | undefined;
+  private readonly tasks: Promise<void>[] = [];
+  private readonly tick = new Notifier();
+  private nextTick: Promise<void> | undefined;
+
+  constructor(private readonly options: FileSyncOptions) {
+    const { node, folder, events } = options;
+    const { signal } = this.closing;
+    const context = this.context = {
+      ...options,
+      tables: new FileTables(node.dbPath),
+      blocks: new BlockExchange({ ...options, signal }, node.id, new BlockStore(node.dbPath)),
+      placed: new PlacedFiles(join(folder, "placed-files.db"), node.id),
+      displacedFolder: join(folder, "displaced-files"),
+      lease: node.writeLease,
+      locks: new PathLocks(signal),
+      signal,
+    };
+    this.unapplied = new Failures(this.warning("cannot write a replicated file"), "cannot be written");
+    this.uncaptured = new Failures(this.warning("skipping a file"), "is not replicated");
+    this.upkeep = new BlockUpkeep(
+      context,
+      new Failures(this.warning("lacking blocks of a file"), "has no second copy on this node"),
+    );
+    this.changes = new LocalChanges(context, events);
+    this.capture = new FileCapture(context, node.id);
+    this.incoming = new IncomingFiles(context, this.changes, this.unapplied);
+    this.readiness = new Readiness(context, this.incoming);
+    this.undo = new FileUndo(context, this.changes, this.incoming, this.uncaptured);
+    this.backlog = new Backlog(context, node.id, this.changes, this.incoming, this.uncaptured);
+    this.imports = new ImportRecords(context, node.id, this.changes, this.uncaptured);
+    this.outgoing = new OutgoingFiles(context, this.changes, this.capture, this.incoming, this.undo, this.uncaptured);
+    this.newFiles = new NewFiles(context, this.changes, this.outgoing, events);
+    if (events !== undefined) events.onEvent = () => this.wake();
+    signal.addEventListener("abort", node.activity.subscribe(() => this.wake()), { once: true });
+    void node.joined.then(() => this.wake());
+  }
+
+  /**
+   * Resolves once the files of the local database are in place, and on a new node also those of the cluster. Those that
+   * only this node has follow later.
+   */
+  async start(): Promise<void> {
+    const { backlog, changes, context: { blocks, placed, clock, signal }, options: { node, folder } } = this;
+    const announce = () => this.announce(signal);
+    const joined = node.joined.then((broker) => (blocks.connect(broker), this.broker = broker));
+    this.reportBacklog();
+    if (placed.isJoining) {
+      const broker = await untilAborted(joined, signal);
+      await retryBroker(() => announce().then(() => upgradeFormat(this.context, broker)), clock, signal);
+    }
+    this.undo.revert(await changes.scanAtStartup(recordStart(folder)));
+    await this.imports.begin();
+    backlog.isStarting = false;
+    this.reportBacklog();
+    // A node that stops right away must not leave later ones waiting for nothing.
+    if (placed.isJoining) {
+      await retryBroker(announce, clock, signal).catch((error) => {
+        // A resync fails the confirmation. The task below repeats it.
+        if (!(error instanceof OutcomeUnknownError) || signal.aborted) throw error;
+      });
+    }
+    const onTick = { wakeOn: [this.tick.subscribe], intervalMs: FALLBACK_INTERVAL_MS };
+    this.startTasks([
+      { ...onTick, name: "watch files", intervalMs: MOUNT_CHECK_INTERVAL_MS, run: () => this.watch() },
+      { ...onTick, name: "announce files", throttleMs: ANNOUNCE_INTERVAL_MS, run: announce },
+    ]);
+    const placing = this.applyChanges().then(() => this.incoming.applyAll([...changes.backlog.keys()]));
+    await Promise.race([placing, blocks.stalled.promise.then(() => clock.sleep(OFFLINE_START_MS, signal))]);
+    if (this.broker !== undefined) await placing;
+    changes.onChange = (path, kind) => this.newFiles.observe(path, kind);
+    node.writeLease.site.files = {
+      storeNew: () => this.newFiles.store(),
+      findObstacle: () => this.readiness.findObstacle(),
+      findFault: () => this.readiness.findFault(),
+      wake: () => this.wake(),
+    };
+    const regular = { intervalMs: RETRY_INTERVAL_MS };
+    this.startTasks([
+      { ...onTick, name: "write files", run: () => this.poll() },
+      { ...onTick, name: "capture files", run: () => this.outgoing.captureUnleased(QUIET_MS) },
+      { ...onTick, name: "release blocks", run: () => this.maintainTransit() },
+      { ...regular, name: "check files", run: () => this.retry() },
+      { ...regular, name: "maintain blocks", run: () => this.broker && this.upkeep.runIfDue(this.broker) },
+      { ...regular, name: "keep blocks", run: () => blocks.remind() },
+      { ...regular, name: "free space", run: () => this.upkeep.relieveDisk(this.readiness.isUnwritable) },
+      { name: "scan files", intervalMs: SCAN_INTERVAL_MS, run: () => this.scan() },
+    ]);
+    if (!placed.isJoining) return;
+    await backlog.waitForCluster(await joined);
+    placed.recordJoined();
+    this.reportBacklog();
+  }
+
+  get isApplied(): boolean {
+    return !this.closing.signal.aborted && this.incoming.isApplied;
+  }
+
+  /** Puts the files of all rows so far in place. */
+  applyChanges(): Promise<void> {
+    return this.incoming.applyChanges();
+  }
+
+  /** Call it before leased work begins. @param lost the signal that the work will pass to `captureChanges` */
+  async prepareWork(lost: AbortSignal, bodyBytes = 0): Promise<void> {
+    const { lease, clock } = this.context;
+    await this.undo.followRewinds();
+    if (lease.running.size === 1) {
+      this.changes.readEvents();
+      this.undo.idleUntil = clock.now();
+    }
+    this.outgoing.recordWork(lost, bodyBytes);
+    await this.applyChanges();
+  }
+
+  /**
+   * Commits the changes so far, which the caller then confirms.
+   * @param lost the signal of leased work. A rewind waits for that work, so this call ends once it is aborted.
+   * @throws OutcomeUnknownError if a change that the work may have made or seen is not stored
+   */
+  async captureChanges(lost?: AbortSignal): Promise<void> {
+    try {
+      await this.outgoing.captureForConfirmation(lost);
+    } catch (error) {
+      if (lost?.aborted) {
+        await this.changes.update(true);
+        this.undo.revertPending();
+      }
+      throw error;
+    } finally {
+      this.wake();
+    }
+    if (!this.capture.hasProvisional) return;
+    // This only updates the records. The caller's own confirmation reports a failure.
+    this.capture.confirm().catch((error) => this.options.log.debug("files are unconfirmed", { error: String(error) }));
+  }
+
+  /** Publishes all local changes. */
+  async flush(signal: AbortSignal): Promise<void> {
+    await untilAborted(this.changes.update(true).then(() => this.outgoing.captureUnleased(0)), signal);
+    await this.imports.update();
+  }
+
+  /** Publishes what it can until the signal is aborted, and closes the file sync. */
+  async stop(signal: AbortSignal): Promise<void> {
+    const { lease, log } = this.context;
+    await this.flush(signal).then(() => this.announce(signal)).catch((error) => {
+      log.warn("some files exist only on this node until its next start", { reason: errorMessage(error) });
+    });
+    this.reportBacklog();
+    const isClean = lease.running.size === lease.ending.size && !this.undo.hasRewound;
+    await this.close();
+    if (isClean) recordCleanStop(this.options.folder);
+  }
+
+  /** Without `stop`, the next start takes this for a crash. */
+  async close(): Promise<void> {
+    if (this.closing.signal.aborted) return;
+    this.closing.abort(new OutcomeUnknownError("aborted", "the node is stopping"));
+    const { locks, placed, tables } = this.context;
+    await Promise.allSettled([
+      ...this.tasks,
+      this.context.blocks.close(),
+      ...locks.operations.values(),
+      this.applyChanges(),
+      this.changes.update(false),
+    ]);
+    this.backlog[Symbol.dispose]();
+    this.options.events?.close();
+    placed[Symbol.dispose]();
+    tables[Symbol.dispose]();
+  }
+
+  private async announce(signal: AbortSignal): Promise<void> {
+    if (this.broker !== undefined) await untilAborted(this.backlog.announce(this.broker), signal);
+  }
+
+  /** A full disk must not keep the node from starting or stopping. */
+  private reportBacklog(): void {
+    const failing = this.warning("cannot report the backlog of files; will retry");
+    try {
+      this.backlog.report();
+      failing.clear();
+    } catch (error) {
+      failing.raise(errorMessage(error));
+    }
+  }
+
+  private async watch(): Promise<number> {
+    if (this.hasWork) this.readiness.update();
+    this.changes.readEvents();
+    const mustPoll = this.options.events?.expectEvent() === false;
+    // A snapshot that follows the report must include the end of the import.
+    await this.imports.update().finally(() => this.reportBacklog());
+    return mustPoll ? timeUntilTick(this.context.clock.now(), BACKLOG_INTERVAL_MS) : Infinity;
+  }
+
+  private async poll(): Promise<void> {
+    await this.undo.followRewinds();
+    // The report must show a long pass while it runs.
+    if (!this.incoming.isApplied) this.wake();
+    await this.applyChanges();
+    await this.changes.update(false);
+    this.context.placed.sync();
+    this.unapplied.report();
+    this.uncaptured.report();
+    const broken = this.options.node.problems.condition({ subject: "node", message: "cannot write to --files" });
+    if (this.readiness.isUnwritable) broken.raise(VOLUME_PROBLEM);
+    else broken.clear();
+  }
+
+  private async retry(): Promise<void> {
+    const { clock } = this.context;
+    await this.changes.update(true);
+    await this.incoming.applyAll(this.unapplied.paths);
+    for (const [path, { since }] of this.changes.recent) {
+      if (clock.now() - since > MAX_DELAY_MS && !this.undo.mayBeRewound(path)) {
+        this.changes.backlog.set(path, undefined);
+      }
+    }
+    for (const path of this.uncaptured.listWithCode(TRANSIENT_ERRORS)) this.changes.backlog.set(path, undefined);
+    const unwatched = this.warning("cannot watch every directory, so writes are slower");
+    if (this.changes.unwatched.size === 0) unwatched.clear();
+    else unwatched.raise("each write scans directories of --files; on Linux, raise the limits in /proc/sys/fs/inotify");
+    const incomplete = this.warning("serving without some of the site's uploads");
+    const absent = this.broker && await untilAborted(this.backlog.findAbsentUploads(this.broker), this.context.signal);
+    if (absent === undefined) incomplete.clear();
+    else incomplete.raise(absent);
+    if (this.broker === undefined) return;
+    await this.imports.endAbandoned(this.broker);
+    if (await upgradeFormat(this.context, this.broker)) await this.changes.scanAll();
+  }
+
+  private async maintainTransit(): Promise<number> {
+    const { blocks: { transit }, tables, isReadOnly, clock, signal } = this.context;
+    if (transit === undefined) return Infinity;
+    if (tables.isUpgraded && !isReadOnly) await transit.prepare();
+    if (transit.releaseDelayMs <= 0) await retryBroker(() => transit.release(), clock, signal);
+    return Math.max(BACKLOG_INTERVAL_MS, transit.releaseDelayMs);
+  }
+
+  private async scan(): Promise<void> {
+    await this.changes.scanAll();
+    for (const path of this.uncaptured.paths) if (!this.changes.isPending(path)) this.uncaptured.delete(path);
+    await this.incoming.applyAll(this.incoming.listDifferences());
+    if (!this.options.isReadOnly) await this.capture.deleteUnusedChunks();
+    this.wake();
+  }
+
+  /** Unlike a blocking problem, a warning keeps the node in its load balancer. One odd file can affect every node. */
+  private warning(message: string): Condition {
+    return this.options.node.problems.condition({ subject: "node", message, level: "warn", warnsOnly: true });
+  }
+
+  /** True while the tasks must go on without a further event. */
+  private get hasWork(): boolean {
+    const { changes, incoming, capture, unapplied, context: { placed } } = this;
+    return changes.recent.size > 0 || changes.backlog.size > 0 || changes.isScanning || capture.hasProvisional ||
+      incoming.busySince !== undefined || incoming.remaining > 0 || unapplied.paths.length > 0 || placed.isJoining;
+  }
+
+  /** Schedules a tick, which the events until then share. Ticks continue for as long as there is work. */
+  private wake(): void {
+    const { clock, signal } = this.context;
+    this.nextTick ??= sleepUnlessAborted(clock, timeUntilTick(clock.now(), BACKLOG_INTERVAL_MS), signal).then(() => {
+      this.nextTick = undefined;
+      this.tick.notify();
+      this.wakeIfBusy();
+    });
+  }
+
+  private wakeIfBusy(): void {
+    if (!this.closing.signal.aborted && this.hasWork) this.wake();
+  }
+
+  /** A failure shows at once, because it can leave an upload on one node. */
+  private startTasks(tasks: readonly BackgroundTask[]): void {
+    for (const task of tasks) {
+      const failing = this.warning(`cannot ${task.name}; will retry`);
+      const fail = (error: unknown) => failing.raise(`cannot ${task.name}: ${errorMessage(error)}`);
+      const problem = { fail, clear: () => failing.clear() };
+      const run = () => Promise.resolve(task.run()).finally(() => this.wakeIfBusy());
+      const context = { runtime: this.options, signal: this.closing.signal };
+      this.tasks.push(runTask({ ...task, run, problem, startsAsleep: true }, context));
+    }
+    this.wake();
+  }
+}

@@ -1,0 +1,24 @@
+/** Records whether the file sync stopped cleanly. It renames an empty file, so that a node can restart on a full disk. */
+import { existsSync, statSync } from "node:fs";
+import { join } from "node:path";
+import { renameDurably, writeFileAtomic } from "../../runtime/atomic_file.ts";
+
+const [RUNNING, STOPPED] = ["files-running", "files-stopped"];
+
+export interface LastRun {
+  readonly wasClean: boolean;
+  /** By the file system's clock. No request can have written an older file. */
+  readonly firstStartMs: number;
+}
+
+export function recordStart(folder: string): LastRun {
+  const [running, stopped] = [join(folder, RUNNING), join(folder, STOPPED)];
+  const wasClean = existsSync(stopped);
+  if (wasClean) renameDurably(stopped, running);
+  else if (!existsSync(running)) writeFileAtomic(running, "");
+  return { wasClean, firstStartMs: statSync(running).mtimeMs };
+}
+
+export function recordCleanStop(folder: string): void {
+  renameDurably(join(folder, RUNNING), join(folder, STOPPED));
+}

@@ -1,0 +1,140 @@
+/** Takes back the local changes that must not be published, or that cannot be. */
+import { createHash } from "node:crypto";
+import type { Stats } from "node:fs";
+import { dirname, join, posix } from "node:path";
+import { errorMessage } from "../../core/errors.ts";
+import { createDirectoryDurably, moveEntry } from "../../runtime/atomic_file.ts";
+import type { SyncContext } from "./context.ts";
+import { DIRECTORY_MODE, DISPLACED_PREFIX, ForeignEntryError } from "./directories.ts";
+import type { Failures } from "./failures.ts";
+import type { IncomingFiles } from "./incoming.ts";
+import { isFileError, type LocalChanges } from "./local_changes.ts";
+
+export class FileUndo {
+  /** Counts the changes that were given up. Work that ran meanwhile may have made or seen one, so it must fail. */
+  losses = 0;
+  /** No leased work has made the changes up to this time. */
+  idleUntil = -Infinity;
+  /** The skipped files that are still in place, as they were when they failed. */
+  private readonly skipped = new Map<string, { readonly stats: Stats | undefined; readonly isUpload: boolean }>();
+  private handledRewinds = 0;
+
+  constructor(
+    private readonly context: SyncContext,
+    private readonly changes: LocalChanges,
+    private readonly incoming: IncomingFiles,
+    private readonly uncaptured: Failures,
+  ) {}
+
+  /** Reverts the pending changes if any database of the site has discarded its own since the last call. */
+  async followRewinds(): Promise<void> {
+    if (!this.hasRewound) return;
+    await this.changes.update(true);
+    if (!this.hasRewound) return;
+    this.handledRewinds = this.context.lease.site.rewinds;
+    this.revertPending();
+  }
+
+  get hasRewound(): boolean {
+    return this.context.lease.site.rewinds !== this.handledRewinds;
+  }
+
+  /** Reverts all unpublished replacements and deletions. New paths stay, because their rows may have been accepted. */
+  revertPending(): void {
+    const { changes, context: { placed } } = this;
+    this.revert(changes.listPending().filter((path) => placed.find(path) !== undefined && !changes.isUnchanged(path)));
+  }
+
+  /** Returns true if an upload of this size may repeat a skipped file, which an application would not write again. */
+  mayRepeatSkipped(bodyBytes: number): boolean {
+    for (const path of this.skipped.keys()) if (!this.uncaptured.has(path)) this.skipped.delete(path);
+    const tooLarge = new Set(this.uncaptured.listWithCode(["ENOSPC", "EFBIG"]));
+    return this.skipped.entries().some(([path, { stats, isUpload }]) =>
+      (isUpload || tooLarge.has(path)) && stats !== undefined && stats.size <= bodyBytes
+    );
+  }
+
+  /** Deals with the paths that could not be stored, given with their errors. */
+  giveUp(failures: ReadonlyMap<string, unknown>): void {
+    if (failures.size === 0) return;
+    const { changes, context: { placed } } = this;
+    const fresh = [...failures].filter(([path, error]) => this.isNewFailure(path, error));
+    const oldNames = changes.findRenames(fresh.length > 0 ? changes.listPending() : [], fresh.map(([path]) => path));
+    const oldInodes = new Set(this.skipped.values().map(({ stats }) => stats?.ino));
+    const isRecent = fresh.some(([path]) => changes.recent.has(path));
+    const removed = new Set<string>();
+    for (const [path, error] of fresh) {
+      const [stats, authors] = [changes.stat(path), this.listAuthors(path)];
+      const isUpload = authors.includes("request") && !oldInodes.has(stats?.ino) && stats?.isFile() === true;
+      if ((isUpload || oldNames.has(path)) && this.remove(path, oldNames.get(path), error)) removed.add(path);
+      else this.skipped.set(path, { stats, isUpload });
+      if (authors.length > 0) this.losses++;
+    }
+    for (const [path, error] of failures) {
+      if (changes.remove(path) && !removed.has(path)) this.uncaptured.add(path, error);
+    }
+    if (fresh.length === 0) return;
+    // A copy followed by a deletion is a rename too, so no pending deletion is safe.
+    const deleted = (isRecent ? changes.listPending() : [...changes.backlog.keys()]).filter((path) =>
+      changes.isMissing(path)
+    );
+    this.revert([...deleted, ...removed, ...oldNames.values()].filter((path) => placed.find(path) !== undefined));
+  }
+
+  /** Returns true for a replacement or deletion that a running request may have made. It waits for a confirmation. */
+  mayBeRewound(path: string): boolean {
+    return this.listAuthors(path).includes("request") && this.context.placed.find(path) !== undefined;
+  }
+
+  /** Returns the uses of the running work that may have changed a path. */
+  private listAuthors(path: string): string[] {
+    const at = this.changes.recent.get(path)?.at ?? -Infinity;
+    if (at <= this.idleUntil) return [];
+    return [...this.context.lease.running].filter(({ since }) => since <= at).map(({ use }) => use);
+  }
+
+  private isNewFailure(path: string, error: unknown): boolean {
+    if (error instanceof ForeignEntryError || !this.changes.isPending(path)) return false;
+    const [earlier, stats] = [this.skipped.get(path), this.changes.stat(path)];
+    // A name that is not UTF-8 has no status to compare.
+    if (stats === undefined && Number.isFinite(this.changes.recent.get(path)?.finishedAt)) return true;
+    return earlier === undefined ||
+      (["ino", "size", "mtimeMs"] as const).some((key) => earlier.stats?.[key] !== stats?.[key]);
+  }
+
+  /** Moves a file out of the application's sight. It is never copied, because the disk may be full. */
+  private remove(path: string, oldName: string | undefined, cause: unknown): boolean {
+    const { directories, displacedFolder, tables, log } = this.context;
+    const [file, size] = [directories.toAbsolute(path), this.changes.stat(path)?.size];
+    // The repetitions of an upload replace each other, because their copies would fill the disk.
+    const id = createHash("sha256").update(`${size} ${path}`).digest("hex").slice(0, 12);
+    const places = [join(displacedFolder, id, path), join(dirname(file), DISPLACED_PREFIX + id)];
+    const isRenamed = oldName !== undefined && tables.find(oldName)?.size === size;
+    if (isRenamed && this.changes.isMissing(oldName)) places.unshift(directories.toAbsolute(oldName));
+    for (const movedTo of places) {
+      try {
+        // The file must not be one that a link has brought into view.
+        directories.locate(posix.dirname(path));
+        createDirectoryDurably(dirname(movedTo), movedTo.startsWith(displacedFolder) ? undefined : DIRECTORY_MODE);
+        moveEntry(file, movedTo);
+        log.warn("cannot store a file, so its change is undone", { path, reason: errorMessage(cause), movedTo });
+        return true;
+      } catch (error) {
+        if (!isFileError(error)) throw error;
+        log.debug("cannot move a file that is not stored", { path, reason: errorMessage(error) });
+      }
+    }
+    return false;
+  }
+
+  revert(paths: readonly string[]): void {
+    if (paths.length === 0) return;
+    for (const path of paths) this.incoming.revert(path);
+    this.losses++;
+    const fields = { files: new Set(paths).size, first: paths[0] };
+    this.context.log.warn(
+      "restoring the cluster's version of files that are missing or have unconfirmed changes",
+      fields,
+    );
+  }
+}

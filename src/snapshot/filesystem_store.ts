@@ -1,0 +1,97 @@
+/** Implements a store in a directory, typically on another disk or a network file system. */
+import { accessSync, constants } from "node:fs";
+import { access, readdir, readFile, rm, rmdir } from "node:fs/promises";
+import { dirname, join } from "node:path";
+import { errorCode, errorMessage, EXIT, MarmotError } from "../core/errors.ts";
+import type { Store } from "../core/store_interface.ts";
+import { chooseTempName, DirectoryTracker, isTempFile, TEMP_SUFFIX } from "./directory_tracking.ts";
+import { createDirectoryDurably, writeFileAtomicAsync } from "../runtime/atomic_file.ts";
+
+export class FilesystemStore implements Store {
+  readonly description: string;
+  private readonly directories = new DirectoryTracker();
+
+  constructor(private readonly folder: string) {
+    this.description = folder;
+  }
+
+  async put(name: string, data: Uint8Array, signal: AbortSignal): Promise<void> {
+    const path = join(this.folder, name);
+    await this.attempt("write to", signal, async () => {
+      await this.requireRoot();
+      if (!await this.has(dirname(name), signal)) {
+        // The root may have vanished meanwhile, and it must not be created.
+        accessSync(this.folder);
+        createDirectoryDurably(dirname(path));
+      }
+      const temporary = chooseTempName(path);
+      await writeFileAtomicAsync(path, data, temporary).catch(async (error) => {
+        await rm(temporary, { force: true });
+        throw error;
+      });
+      this.directories.recordAddition(name);
+    });
+  }
+
+  get(name: string, signal: AbortSignal): Promise<Uint8Array | undefined> {
+    return this.attempt("read", signal, () => unlessMissing(readFile(join(this.folder, name)), undefined));
+  }
+
+  has(name: string, signal: AbortSignal): Promise<boolean> {
+    const exists = () => unlessMissing(access(join(this.folder, name)).then(() => true), false);
+    return this.attempt("read", signal, exists);
+  }
+
+  list(folder: string, signal: AbortSignal): Promise<string[]> {
+    return this.attempt("read", signal, async () => {
+      await this.requireRoot();
+      const names = await unlessMissing(readdir(join(this.folder, folder)), []);
+      const complete = names.filter((name) => !isTempFile(name)).sort();
+      this.directories.recordListing(folder, complete);
+      return complete;
+    });
+  }
+
+  remove(name: string, signal: AbortSignal): Promise<void> {
+    return this.attempt("remove from", signal, async () => {
+      const path = join(this.folder, name);
+      await rm(path, { force: true });
+      await rm(path + TEMP_SUFFIX, { force: true });
+      const folder = dirname(path);
+      // After the last file, delete temporary files left by a killed process so that the directory can be removed.
+      if (this.directories.recordRemoval(name)) {
+        const remaining = await unlessMissing(readdir(folder), []);
+        if (!remaining.every(isTempFile)) return;
+        for (const tempFile of remaining) await rm(join(folder, tempFile), { force: true });
+      }
+      await rmdir(folder).catch(() => {/* the directory is not empty */});
+    });
+  }
+
+  /** Checks that the root exists. Creating it would make an unmounted disk look like an empty store. */
+  private async requireRoot(): Promise<void> {
+    await access(this.folder, constants.R_OK);
+  }
+
+  private async attempt<T>(verb: string, signal: AbortSignal, action: () => Promise<T>): Promise<T> {
+    signal.throwIfAborted();
+    try {
+      return await action();
+    } catch (cause) {
+      const reason = errorMessage(cause);
+      const advice = errorCode(cause) === "ENOENT"
+        ? "Create the directory or mount its disk."
+        : "Check its owner, permissions and free disk space.";
+      throw new MarmotError(`Cannot ${verb} the store ${this.folder}: ${reason}. ${advice}`, EXIT.failure, { cause });
+    }
+  }
+}
+
+async function unlessMissing<T, Other>(reading: Promise<T>, fallback: Other): Promise<T | Other> {
+  try {
+    return await reading;
+  } catch (error) {
+    if (errorCode(error) === "ENOENT") return fallback;
+    throw error;
+  }
+}

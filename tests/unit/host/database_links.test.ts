@@ -1,0 +1,27 @@
+/** Tests the symbolic link to a database that a maintenance command replaces. */
+import assert from "node:assert/strict";
+import { readdirSync, readFileSync, readlinkSync, rmSync, symlinkSync, writeFileSync } from "node:fs";
+import { DatabaseSync } from "node:sqlite";
+import { test } from "node:test";
+import { DatabaseLinks, recoverLink } from "../../../src/host/database_links.ts";
+import { saveDatabase } from "../../../src/host/saved_database.ts";
+import { tempFolder } from "../../harness/tmp.ts";
+
+for (const hasCrashed of [false, true]) {
+  test(`a replaced link is put back ${hasCrashed ? "after a crash" : "when the maintenance ends"}`, async () => {
+    await using folder = await tempFolder();
+    const link = folder.file("app.db");
+    using real = new DatabaseSync(folder.file("real.db"));
+    real.exec("CREATE TABLE t(v)");
+    symlinkSync("real.db", link);
+    const restore = new DatabaseLinks([link]).save();
+    await saveDatabase(folder.file("real.db"));
+    rmSync(link);
+    writeFileSync(link, "the command's file");
+    if (hasCrashed) recoverLink(link);
+    else restore();
+    assert.equal(readlinkSync(link), "real.db");
+    assert.ok(!readdirSync(folder.path).includes("app.db-marmot-link"));
+    if (hasCrashed) assert.equal(readFileSync(`${link}.discarded`, "utf8"), "the command's file");
+  });
+}
