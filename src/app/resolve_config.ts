@@ -11,6 +11,7 @@ import type { HttpOptions } from "../http/server.ts";
 import type { NatsAuth } from "../nats/credentials.ts";
 import type { Store } from "../core/store_interface.ts";
 import { readOptionFile } from "../runtime/files.ts";
+import { loadBackup } from "./parts.ts";
 
 /** The permission bits that let the group or other users read a file. */
 const READABLE_BY_OTHERS = 0o044;
@@ -108,7 +109,7 @@ export async function openConfiguredStore(
   const secret = isInFile ? readSecret(storeSecretFile, nameAsGiven(effective, "storeSecretFile")) : storeSecret;
   const { storePassphraseFile: file } = effective.config;
   const passphrases = file === undefined ? [] : readSecretVariants(file, nameAsGiven(effective, "storePassphraseFile"));
-  const { openStore } = await import("../parts/backup/stores/open_store.ts");
+  const { openStore } = await loadBackup();
   return openStore(store, { keyId, secret, passphrases, variables });
 }
 

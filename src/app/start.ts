@@ -1,6 +1,4 @@
 /** The startup sequence of the CLI and the library: join, obtain the database, select a broker and start the node. */
-import { existsSync } from "node:fs";
-import { basename, resolve } from "node:path";
 import process from "node:process";
 import type { SnapshotPlan } from "../snapshot/scheduler.ts";
 import type { EffectiveConfig } from "../config/effective.ts";
@@ -16,17 +14,13 @@ import type { Runtime } from "../core/runtime_interface.ts";
 import type { Store } from "../core/store_interface.ts";
 import { type Node, type NodeOptions, startNode, type StartupOptions } from "../node/node.ts";
 import { type BrokerProvider, createBrokerProvider } from "./broker_provider.ts";
-import { createFilesDatabase } from "../parts/uploads/files_database.ts";
 import { withGatewayOptions } from "./gateway_options.ts";
 import { inheritOptions, selectOverridden } from "./inherited_options.ts";
 import { passOnKey, resolveMembership } from "./join_by_invitation.ts";
-import { isNewNode, requireMainName, withMainNameCheck, WrongMainNameError } from "../parts/site/main_name.ts";
 import { prepareDatabase } from "./prepare_database.ts";
 import { openConfiguredStore, requireDatabase } from "./resolve_config.ts";
-import { restoreOnStart } from "../parts/backup/restore_on_start.ts";
 import { saveSettings } from "./saved_settings.ts";
-import { Site, type SiteSettings } from "../host/host.ts";
-import { type Auxiliary, hasFile } from "../parts/site/auxiliary.ts";
+import { Host, type HostSettings } from "../host/host.ts";
 import { resolveDatabasePaths } from "../state/database_paths.ts";
 import { updateInheritance } from "../state/membership_file.ts";
 import { recoverFromMaintenance } from "../host/saved_database.ts";
@@ -37,6 +31,9 @@ import { recoverLink } from "../host/database_links.ts";
 import { withGatewaySearch } from "./gateway_search.ts";
 import { requireNoSuccessor, TakeoverWatch } from "./takeover_watch.ts";
 import { Departure } from "../host/departure.ts";
+import type { Auxiliary } from "../host/site_interface.ts";
+import { hasFile } from "../state/data_directory.ts";
+import { loadBackup, loadSite, loadUploads } from "./parts.ts";
 
 export interface StartRequest {
   /** The configuration as the caller specified it, without the flags of a saved membership. */
@@ -65,7 +62,7 @@ export interface StartedNode {
   /** Its lease, `settled`, `stop` and `failed` cover the whole site. The rest concerns the main database. */
   readonly node: Node;
   /** Absent on a broker that the caller provides. */
-  readonly site?: Site;
+  readonly host?: Host;
   /** Returns undefined until the node has connected for the first time. */
   readonly broker: () => Broker | undefined;
   readonly store: Store | undefined;
@@ -83,18 +80,14 @@ export async function startFromConfig(request: StartRequest): Promise<StartedNod
     runtime.log.warn(warning);
   }
   const dbPath = requireDatabase(given);
-  recoverLink(dbPath);
-  const auxiliaries = [...request.auxiliaries ?? []];
-  if (given.config.files.length > 0) auxiliaries.push(prepareDirectories(request));
-  for (const database of [{ dbPath }, ...request.auxiliaries ?? []]) {
-    await recoverFromMaintenance(database.dbPath, runtime);
-  }
+  const auxiliaries = await prepareFiles(dbPath, request);
+  const site = request.isSite ? await loadSite() : undefined;
   const isMainNew = !hasFile(dbPath);
-  const checksName = request.isSite === true && isNewNode(dbPath);
+  const checksName = site !== undefined && site.isNewNode(dbPath);
   const joined = await resolveMembership(given, runtime.log, signal);
   const hasOwnBrokers = given.config.natsUrl.length + given.config.leafUrl.length === 0;
   let provider: BrokerProvider | undefined;
-  let site: Site | undefined;
+  let host: Host | undefined;
   const takeovers = new TakeoverWatch(dbPath, runtime);
   let closing: Promise<void> | undefined;
   const close = async () => {
@@ -106,14 +99,15 @@ export async function startFromConfig(request: StartRequest): Promise<StartedNod
     const effective = await inheritOptions(given, request.reconfigure, joined?.flags);
     const { config } = effective;
     for (const warning of describeOverriddenOptions(given, effective)) runtime.log.warn(warning);
-    const admit = checksName ? ({ registry }: Broker) => requireMainName(registry, dbPath) : undefined;
+    const admit = checksName ? ({ registry }: Broker) => site.requireMainName(registry, dbPath) : undefined;
     const broker = request.isTransient ? "never" : config.broker;
     provider = createBrokerProvider({ ...effective, config: { ...config, broker } }, runtime.log);
     provider = withGatewayOptions(provider, effective, runtime.log);
     if (joined?.invitation) provider = withGatewaySearch(provider, joined.invitation, dbPath, runtime);
-    if (checksName) provider = { ...provider, connect: withMainNameCheck(provider.connect, dbPath) };
+    if (checksName) provider = { ...provider, connect: site.withMainNameCheck(provider.connect, dbPath) };
     const [isInvited, mayRecover] = [joined !== undefined, request.recoverMissingDatabase === true];
     await prepareDatabase({ effective, provider, isInvited, mayRecover, admit, runtime, signal });
+    const snapshots = await buildSnapshotPlan(effective) ?? overrides?.snapshots;
     const options = {
       ...buildNodeSettings(config),
       dbPath,
@@ -121,30 +115,42 @@ export async function startFromConfig(request: StartRequest): Promise<StartedNod
       isInvited,
       patternRole: choosePatternRole(effective),
       ...overrides,
-      snapshots: await buildSnapshotPlan(effective) ?? overrides?.snapshots,
+      snapshots,
+      createBackup: snapshots && (await loadBackup()).createBackup,
       connect: provider.connect,
       runtime,
       signal,
     };
     if (hasOwnBrokers) await untilAborted(takeovers.start(options.snapshots?.store), signal);
-    const hasProxy = config.proxy !== undefined;
-    const mayBeWitness = request.runsAlone === true && !hasProxy && hasOwnBrokers && broker === "auto";
-    const stopSettings = buildStopSettings(config, provider, runtime);
-    site = new Site(options, auxiliaries, { hasProxy, isMainNew, mayBeWitness, takeovers, ...stopSettings });
+    const mayBeWitness = request.runsAlone === true && config.proxy === undefined && hasOwnBrokers && broker === "auto";
+    const settings = await buildHostSettings(config, auxiliaries, provider, runtime);
+    host = new Host(options, auxiliaries, { ...settings, isMainNew, mayBeWitness, takeovers });
     // A site's machines may boot before their NATS server. For other new nodes, the address is more likely to be wrong.
     const waitsForBroker = hasOwnBrokers || (request.isSite && !request.isTransient && config.natsUrl.length > 0);
     const onStarted = () => recordOptions(request, effective);
-    const startSite = (main: StartupOptions) => site!.start(main, close);
-    const started = await startFromOptions({ ...options, waitsForBroker, onStarted }, close, startSite);
+    const startHost = (main: StartupOptions) => host!.start(main, close);
+    const started = await startFromOptions({ ...options, waitsForBroker, onStarted }, close, startHost);
     logUnmatchedPatterns(started.node.dbPath, config, runtime);
-    return { ...started, site, wasRestored: started.wasRestored || site.hasFetched };
+    return { ...started, host, wasRestored: started.wasRestored || host.site?.hasFetched === true };
   } catch (error) {
     // If only another database of the site was rejected, the node is a member of the cluster.
-    if (error instanceof MarmotError && error.exitCode === EXIT.refused && !site?.hasJoined) joined?.undo();
+    if (error instanceof MarmotError && error.exitCode === EXIT.refused && !host?.hasJoined) joined?.undo();
     await close();
-    if (joined !== undefined && error instanceof WrongMainNameError) passOnKey(dbPath, error.expected);
+    if (joined && site && error instanceof site.WrongMainNameError) passOnKey(dbPath, error.expected);
     throw error;
   }
+}
+
+/** Undoes an interrupted maintenance, and returns the auxiliaries, including the database for `--files`. */
+async function prepareFiles(dbPath: string, request: StartRequest): Promise<readonly Auxiliary[]> {
+  const { given: { config }, auxiliaries = [], runtime } = request;
+  recoverLink(dbPath);
+  const all = [...auxiliaries];
+  if (config.files.length > 0) {
+    all.push((await loadUploads()).createFilesDatabase(dbPath, auxiliaries, config, runtime));
+  }
+  for (const database of [{ dbPath }, ...auxiliaries]) await recoverFromMaintenance(database.dbPath, runtime);
+  return all;
 }
 
 function logUnmatchedPatterns(dbPath: string, config: Config, { log }: Runtime): void {
@@ -155,14 +161,18 @@ function logUnmatchedPatterns(dbPath: string, config: Config, { log }: Runtime):
   }
 }
 
-function buildStopSettings(
-  { ephemeral, replaceAfter }: Config,
+async function buildHostSettings(
+  { ephemeral, replaceAfter: forgetAfterMs, proxy }: Config,
+  auxiliaries: readonly Auxiliary[],
   { role, failed }: BrokerProvider,
   runtime: Runtime,
-): Pick<SiteSettings, "brokerFailed" | "ephemeral"> {
-  if (!ephemeral) return { brokerFailed: failed };
-  const departure = new Departure(() => role?.(), runtime);
-  return { brokerFailed: failed, ephemeral: { departure, forgetAfterMs: replaceAfter } };
+): Promise<Omit<HostSettings, "isMainNew">> {
+  return {
+    createSite: auxiliaries.length > 0 ? (await loadSite()).createSite : undefined,
+    hasProxy: proxy !== undefined,
+    brokerFailed: failed,
+    ephemeral: ephemeral ? { departure: new Departure(() => role?.(), runtime), forgetAfterMs } : undefined,
+  };
 }
 
 function recordOptions({ given, joinCommand, runtime: { log } }: StartRequest, effective: EffectiveConfig): void {
@@ -185,17 +195,6 @@ function choosePatternRole({ config, origins }: EffectiveConfig): PatternRole {
   };
 }
 
-/** Returns the database for `--files`. Only a joining node is expected to lack a directory. */
-function prepareDirectories({ given, auxiliaries = [], runtime }: StartRequest): Auxiliary {
-  const { files, join } = given.config;
-  const missing = join === undefined ? files.filter((directory) => !existsSync(directory)) : [];
-  const database = createFilesDatabase(requireDatabase(given), auxiliaries, given.config, runtime);
-  for (const directory of missing) {
-    runtime.log.warn("created a missing directory of --files; check that the application uses it", { directory });
-  }
-  return { ...database, directories: files.map((directory) => basename(resolve(directory))) };
-}
-
 /** Starts a node on a broker that the caller provides. @throws MarmotError */
 export async function startFromOptions(
   given: StartupOptions & { readonly startOver?: boolean; readonly waitsForBroker?: boolean },
@@ -206,14 +205,16 @@ export async function startFromOptions(
     recordStartupWait(resolveDatabasePaths(given.dbPath).folder, given.runtime.log, reason);
   // The library's caller may pass an instance of a class, whose methods a spread would lose.
   const runtime: Runtime = Object.setPrototypeOf({ ...given.runtime, onWait }, given.runtime);
-  const options = { ...given, runtime };
+  const backup = given.snapshots && await loadBackup();
+  const options = { ...given, runtime, createBackup: backup?.createBackup };
   // A node starts without a cluster that is still forming, because the other machines may be waiting for it.
   const isTransient = (error: unknown) =>
     options.waitsForBroker === true && error instanceof BrokerUnreachableError &&
     !(error instanceof ClusterNotFormedError);
   const withRetries = (open: NodeOptions["connect"]): NodeOptions["connect"] => (place, signal) =>
     waitForBroker("waiting for the broker", () => open(place, signal), options.runtime, signal, isTransient);
-  const wasRestored = !options.startOver && await restoreOnStart({ ...options, connect: withRetries(options.connect) });
+  const wasRestored = backup !== undefined && !options.startOver &&
+    await backup.restoreOnStart({ ...options, connect: withRetries(options.connect) });
   let broker: Broker | undefined;
   const connect: NodeOptions["connect"] = async (place, signal) => broker = await options.connect(place, signal);
   const node = await start({ ...options, connect, connectFirst: withRetries(connect) });

@@ -2,7 +2,6 @@
  * Stops a node with the only broker after one of its members has taken over. Nothing else would: the node needs no other
  * to confirm writes. It asks the members' gateways and the store, and continues if none of them responds.
  */
-import { readWriter } from "../parts/backup/stores/writer_record.ts";
 import { AddressBook } from "../broker/gateway/address_book.ts";
 import { fetchClusterReport } from "../broker/gateway/client.ts";
 import type { Invitation } from "../broker/gateway/invitation.ts";
@@ -21,6 +20,7 @@ import { resolveDatabasePaths } from "../state/database_paths.ts";
 import { readMemberFile } from "../state/membership_file.ts";
 import { readFormerNode } from "../state/metadata_backup.ts";
 import { computeBrokerId, readSuccessor, recordSuccessor } from "../state/takeover_files.ts";
+import { loadBackup } from "./parts.ts";
 
 /** For each member. A node that takes over needs longer than this before it can confirm a write. */
 const CHECK_INTERVAL_MS = 3_000;
@@ -156,6 +156,7 @@ export class TakeoverWatch {
     if (store === undefined) return undefined;
     const signal = AbortSignal.any([AbortSignal.timeout(STORE_TIMEOUT_MS), this.shutdown.signal]);
     try {
+      const { readWriter } = await loadBackup();
       const cluster = this.cluster ??= readFormerNode({ ...resolveDatabasePaths(dbPath), created: false })?.cluster;
       const record = cluster === undefined ? undefined : await untilAborted(readWriter(store, cluster, signal), signal);
       return record?.replacedBrokers?.includes(id) ? record.location : undefined;

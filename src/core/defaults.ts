@@ -26,3 +26,6 @@ export const MAX_ID_BLOCK = 65_536;
 export const BACKUP_STOP_TIMEOUT_MS = 30_000;
 /** How long an ephemeral node tries to leave its cluster. The stop timeouts allow for it in addition to the backup. */
 export const DEPARTURE_TIMEOUT_MS = 41_000;
+
+/** A load balancer that checks every second notices within this time that the health check fails. */
+export const LEAVE_MS = 3_000;

@@ -60,3 +60,7 @@ export function formatCommand(command: string, dbPath: string): string {
   if (dbPath.startsWith("-")) return formatCommand(command, `./${dbPath}`);
   return `marmot ${command} ${/[./]/.test(dbPath) ? "" : "--db-path "}${quoteShellWord(dbPath)}`;
 }
+
+export function formatTime(time: number): string {
+  return new Date(time).toISOString();
+}

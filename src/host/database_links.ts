@@ -1,13 +1,20 @@
 /** Watches the configured paths that lead to their databases through symbolic links. The application opens those paths. */
 import { existsSync, lstatSync, readlinkSync, realpathSync, rmSync } from "node:fs";
-import { dirname, resolve } from "node:path";
+import { basename, dirname, resolve } from "node:path";
 import { moveEntry, writeSymbolicLink } from "../runtime/atomic_file.ts";
 import { originalPath } from "../runtime/original_database.ts";
 import { DATABASE_FILE_SUFFIXES, isRunning } from "../state/data_directory.ts";
 import { resolveDatabasePaths } from "../state/database_paths.ts";
+import type { Registry } from "../core/broker_interface.ts";
+import { errorMessage } from "../core/errors.ts";
+import { textKey } from "../core/registry_client.ts";
+import { retryBroker } from "../core/retry.ts";
+import type { Runtime } from "../core/runtime_interface.ts";
 
 /** A second link, which leads a restarted node to its data directory if a maintenance command has replaced the first. */
 const SPARE_SUFFIX = "-marmot-link";
+/** The name of a symbolic link through which a node opens the main database. The node directory has only real paths. */
+export const LINK_KEY = textKey("main-link");
 
 /** Puts back a link after a crash during a maintenance. Call it before the path is resolved. */
 export function recoverLink(path: string): void {
@@ -65,5 +72,19 @@ export class DatabaseLinks {
         if (isLink(path + SPARE_SUFFIX)) rmSync(path + SPARE_SUFFIX);
       }
     };
+  }
+}
+
+export async function recordLinkName(
+  registry: Registry,
+  path: string,
+  { clock, log }: Runtime,
+  signal: AbortSignal,
+): Promise<void> {
+  try {
+    if (basename(path) === basename(resolveDatabasePaths(path).dbPath)) return;
+    await retryBroker(() => LINK_KEY.set(registry, basename(path)), clock, signal);
+  } catch (error) {
+    if (!signal.aborted) log.warn("cannot record the database's name for new nodes", { reason: errorMessage(error) });
   }
 }

@@ -1,38 +1,30 @@
 /**
- * Runs one node for each database of a site, on the broker connection of the main one, and presents them as one node.
- * A node with a single database is a site too, because the cluster may have more. See docs/internals/site.md.
+ * Runs a process's main node and the auxiliaries of its site, if any, and presents them as one node. Even a plain
+ * sidecar pauses for maintenance, and must notice that its cluster has more databases. See docs/internals/site.md.
  */
 import { monitorRedundancy } from "../cluster/broker_redundancy.ts";
-import { sleepUnlessAborted, untilAborted } from "../core/async.ts";
+import { untilAborted } from "../core/async.ts";
 import type { Broker } from "../core/broker_interface.ts";
-import { BrokerUnreachableError, errorMessage, EXIT, MarmotError } from "../core/errors.ts";
+import { EXIT, MarmotError } from "../core/errors.ts";
 import type { ProxyReport } from "../core/proxy_report.ts";
-import { pollUntil, retryBroker } from "../core/retry.ts";
 import { type Node, type NodeHost, type NodeOptions, type RunningNode, startNode } from "../node/node.ts";
-import { type LateAuxiliaries, SiteLease } from "../parts/site/site_lease.ts";
 import type { Obstacle } from "../replication/lease/obstacle.ts";
 import { lasting, temporary } from "../replication/lease/obstacles.ts";
 import { withWriteLease } from "../replication/lease/write_lease.ts";
 import { saveAuxiliaries, type SiteLayout } from "../state/site_file.ts";
-import { recordLinkName } from "../parts/site/main_name.ts";
-import { type AuxiliaryContext, AuxiliaryRunner, type RunningAuxiliary } from "../parts/site/auxiliary_runner.ts";
-import { type Auxiliary, type AuxiliaryOptions, hasFile, wasAuxiliary } from "../parts/site/auxiliary.ts";
-import { IncompleteCommandError, SiteRequirements } from "./requirements.ts";
-import { SiteConnection } from "../parts/site/connection.ts";
+import { SiteRequirements } from "./requirements.ts";
 import { markIfAlone } from "../cluster/node_directory.ts";
 import { SitePause } from "./site_pause.ts";
 import type { Departure } from "./departure.ts";
-import { DatabaseLinks } from "./database_links.ts";
+import { DatabaseLinks, recordLinkName } from "./database_links.ts";
+import type { Auxiliary, AuxiliaryOptions, RunningAuxiliary, Site, SiteHost } from "./site_interface.ts";
+import { hasFile } from "../state/data_directory.ts";
 
-const POLL_INTERVAL_MS = 100;
-/** How often to look for a database that the application has yet to create. */
-const FILE_POLL_INTERVAL_MS = 500;
-const RETRY_INTERVAL_MS = 5_000;
-/** Without a broker, the application starts after this time even if it is unknown whether a database is new. */
-const BROKER_WAIT_MS = 10_000;
 const WITNESS_MESSAGE = "running as a witness; this node has only a part of the site and takes no write lease";
 
-export interface SiteSettings extends Pick<AuxiliaryContext, "isMainNew"> {
+export interface HostSettings extends Pick<SiteHost, "isMainNew"> {
+  /** Present if there are auxiliaries. */
+  readonly createSite: ((host: SiteHost) => Site) | undefined;
   readonly hasProxy: boolean;
   /** The node offers a broker and runs no application, so it may lack parts of the site. It then takes no lease. */
   readonly mayBeWitness?: boolean;
@@ -43,19 +35,19 @@ export interface SiteSettings extends Pick<AuxiliaryContext, "isMainNew"> {
   readonly ephemeral?: { readonly departure: Departure; readonly forgetAfterMs: number } | undefined;
 }
 
-export class Site implements LateAuxiliaries {
+export class Host {
   /** The latest report of the proxy, if any. */
   proxyReport: ProxyReport | undefined;
   /** True if another process is waiting to continue as this node, which then does not leave. */
   hasSuccessor = false;
   readonly pause: SitePause;
   readonly links: DatabaseLinks;
+  /** Absent without auxiliaries. */
+  site: Site | undefined;
   private diversion: string | undefined;
   private main!: RunningNode;
-  private lease: SiteLease | undefined;
-  private readonly connection = new SiteConnection();
+  private broker: Broker | undefined;
   private readonly requirements: SiteRequirements;
-  private runners: readonly AuxiliaryRunner[] = [];
   private readonly failure = Promise.withResolvers<MarmotError>();
   private readonly shutdown = new AbortController();
   private readonly signal: AbortSignal;
@@ -68,7 +60,7 @@ export class Site implements LateAuxiliaries {
   constructor(
     private readonly options: AuxiliaryOptions,
     readonly auxiliaries: readonly Auxiliary[],
-    private readonly settings: SiteSettings,
+    private readonly settings: HostSettings,
   ) {
     this.signal = AbortSignal.any([options.signal, this.shutdown.signal]);
     this.pause = new SitePause(options.runtime, this.signal);
@@ -76,17 +68,8 @@ export class Site implements LateAuxiliaries {
     this.requirements = new SiteRequirements(options.dbPath, auxiliaries);
   }
 
-  get isComplete(): boolean {
-    return this.runners.every(({ isRegistered }) => isRegistered);
-  }
-
   get hasJoined(): boolean {
-    return this.connection.broker !== undefined;
-  }
-
-  /** True if a database was missing, so that it may still be catching up. */
-  get hasFetched(): boolean {
-    return this.runners.some(({ wasFetched }) => wasFetched);
+    return this.broker !== undefined;
   }
 
   /** True if a database or a directory of the site is not replicated here. */
@@ -94,8 +77,8 @@ export class Site implements LateAuxiliaries {
     return this.findMissing() !== undefined || this.requirements.describeUnlisted() !== undefined;
   }
 
-  get runningAuxiliaries(): RunningAuxiliary[] {
-    return this.runners.flatMap(({ running }) => running ?? []);
+  get runningAuxiliaries(): readonly RunningAuxiliary[] {
+    return this.site?.running ?? [];
   }
 
   /** See `Replication.suspend`. */
@@ -122,20 +105,19 @@ export class Site implements LateAuxiliaries {
     void this.settings.takeovers?.failed.then(this.failure.resolve);
     main.writeLease.site.findOwnObstacle = () => this.settings.takeovers?.findObstacle() ?? this.findObstacle();
     main.writeLease.findDiversion = () => this.findDiversion();
-    if (this.auxiliaries.length > 0) this.lease = new SiteLease(main.writeLease, this);
-    this.runners = this.auxiliaries.map((auxiliary) => this.createRunner(auxiliary));
+    this.site = this.settings.createSite?.(this.buildSiteHost());
     void main.joined.then((broker) => this.followCluster(broker));
     try {
       saveAuxiliaries(main.dbPath, this.auxiliaries);
       // A main node that has joined during its start shares the connection before the auxiliaries ask for it.
       await Promise.race([main.joined, undefined]);
-      await Promise.all(this.runners.map((runner) => this.startInitially(runner)));
+      await this.site?.startExisting();
     } catch (error) {
       await this.stop();
       throw error;
     }
     this.hasStarted = true;
-    for (const runner of this.runners) void this.startEventually(runner);
+    this.site?.startRemaining();
     const node = this.buildNode();
     void main.joined.then(({ registry }) => this.pause.follow(node, registry));
     return node;
@@ -150,90 +132,30 @@ export class Site implements LateAuxiliaries {
     return { main: options.dbPath, auxiliaries, forgetAfterMs: settings.ephemeral?.forgetAfterMs };
   }
 
-  private createRunner(auxiliary: Auxiliary): AuxiliaryRunner {
-    return new AuxiliaryRunner(auxiliary, {
-      main: this.main,
-      layout: { ...this.layout, main: this.main.dbPath, named: auxiliary },
+  private buildSiteHost(): SiteHost {
+    const { main, auxiliaries, layout, requirements, pause, settings: { isMainNew, hasProxy } } = this;
+    return {
+      ...{ main, auxiliaries, layout, requirements, pause, isMainNew },
       options: { ...this.options, signal: this.signal },
-      requirements: this.requirements,
-      isMainNew: this.settings.isMainNew,
-      connection: this.connection,
+      broker: () => this.broker,
       hasStarted: () => this.hasStarted,
-      onRunning: ({ node, hooks }) => {
-        node.problems.sharesBroker = true;
-        this.lease!.add({ lease: node.writeLease, hooks });
-        void node.failed.then(this.failure.resolve);
-      },
-    });
-  }
-
-  private async startInitially(runner: AuxiliaryRunner): Promise<void> {
-    const { signal, requirements, options: { runtime: { clock, log } } } = this;
-    const { dbPath, name } = runner.auxiliary;
-    const isOld = wasAuxiliary(dbPath);
-    const canStartOffline = isOld && hasFile(dbPath) && !this.settings.isMainNew;
-    const waitForList = (ms: number) =>
-      pollUntil(() => requirements.databases !== undefined, POLL_INTERVAL_MS, clock, signal, ms);
-    if (!canStartOffline && !await waitForList(BROKER_WAIT_MS)) {
-      log.warn("waiting for the broker to learn whether the cluster has this database", { database: name });
-      // The application would replace a lost database with an empty one, or use that of a previous cluster.
-      if (isOld) await waitForList(Infinity);
-    }
-    await retryBroker(() => runner.start(), clock, signal);
-    // Otherwise the first request would hold the site's lease while a large database is stored in the broker.
-    if (!isOld && !requirements.databases?.includes(name)) await this.tryToAdvance(runner, () => false);
-  }
-
-  private async startEventually(runner: AuxiliaryRunner): Promise<void> {
-    const { signal, settings: { hasProxy }, options: { runtime: { clock } } } = this;
-    while (!runner.isRegistered && !signal.aborted) {
-      // A database that a maintenance command creates must stay an ordinary file until that has ended.
-      if (!this.pause.hasSavedDatabases) {
-        await this.tryToAdvance(runner, () => !hasProxy || this.proxyReport?.application === "up");
-      }
-      this.report();
-      const hasProblem = this.findProblem() !== undefined;
-      await sleepUnlessAborted(clock, hasProblem ? RETRY_INTERVAL_MS : FILE_POLL_INTERVAL_MS, signal);
-    }
-  }
-
-  /** Like `advance`, but records a failure, unless it is one that the node reports anyway. */
-  private async tryToAdvance(runner: AuxiliaryRunner, isRequired: () => boolean): Promise<void> {
-    try {
-      await this.advance(runner, isRequired());
-    } catch (error) {
-      const isReported = error instanceof BrokerUnreachableError || error instanceof IncompleteCommandError;
-      if (!isReported && !this.signal.aborted) runner.failure = errorMessage(error);
-    }
-  }
-
-  private async advance(runner: AuxiliaryRunner, isRequired: boolean): Promise<void> {
-    await runner.start();
-    await runner.register(isRequired);
-    if (runner.failure === undefined) return;
-    runner.failure = undefined;
-    this.report();
-  }
-
-  async startCreated(): Promise<void> {
-    const created = this.runners.filter(({ auxiliary }) => hasFile(auxiliary.dbPath));
-    await Promise.all(created.map((runner) => this.advance(runner, true)));
-  }
-
-  async mustFetch(): Promise<boolean> {
-    await this.requirements.refresh(this.connection.broker!.registry);
-    return this.lacksDatabase;
+      isApplicationUp: () => !hasProxy || this.proxyReport?.application === "up",
+      lacksDatabase: () => this.lacksDatabase,
+      hasProblem: () => this.findProblem() !== undefined,
+      report: () => this.report(),
+      fail: this.failure.resolve,
+    };
   }
 
   private followCluster(broker: Broker): Promise<void> {
-    this.connection.broker = broker;
+    this.broker = broker;
     void monitorRedundancy(broker, this.main, { runtime: this.options.runtime, signal: this.signal });
     void markIfAlone(broker.registry, this.main, { runtime: this.options.runtime, signal: this.signal });
     void recordLinkName(broker.registry, this.options.dbPath, this.options.runtime, this.signal);
     return this.requirements.follow(broker.registry, {
       runtime: this.options.runtime,
       signal: this.signal,
-      listRegistered: () => this.runners.filter(({ isRegistered }) => isRegistered).map(({ auxiliary }) => auxiliary),
+      listRegistered: () => this.site?.registered ?? [],
       onRead: () => this.report(),
     });
   }
@@ -242,11 +164,11 @@ export class Site implements LateAuxiliaries {
   private findProblem(): string | undefined {
     if (this.findDiversion() !== undefined) return `${this.diversion}. Stop the application, and restore the link.`;
     const unlisted = this.isWitness ? undefined : this.requirements.describeUnlisted();
-    return unlisted ?? this.runners.find(({ failure }) => failure !== undefined)?.failure;
+    return unlisted ?? this.site?.failure;
   }
 
   private findMissing(): string | undefined {
-    return this.requirements.databases?.find((name) => !this.runners.some(({ running }) => running?.name === name));
+    return this.requirements.databases?.find((name) => !this.runningAuxiliaries.some((one) => one.name === name));
   }
 
   /** Returns the reason why this node must not write, other than those of its running databases. */
@@ -287,7 +209,7 @@ export class Site implements LateAuxiliaries {
     return {
       site: this.layout,
       beforeDisconnect: async () => {
-        await Promise.all(this.runners.map(({ hasSentAll }) => hasSentAll));
+        await this.site?.waitUntilSent();
         await this.settings.ephemeral?.departure.finish();
       },
       beforeUnlock: async () => {
@@ -302,7 +224,7 @@ export class Site implements LateAuxiliaries {
 
   private async stop(): Promise<void> {
     this.shutdown.abort(new MarmotError("The node was stopped.", EXIT.ok));
-    this.auxiliariesStopped ??= Promise.all(this.runners.map((runner) => runner.stop()));
+    this.auxiliariesStopped ??= this.site?.stop();
     await Promise.all([this.main.stop(), this.auxiliariesStopped]);
   }
 
@@ -317,7 +239,7 @@ export class Site implements LateAuxiliaries {
   }
 
   private async settled(signal?: AbortSignal): Promise<void> {
-    if (this.lease !== undefined) await untilAborted(this.lease.prepareConfirmation(), signal ?? this.signal);
+    if (this.site !== undefined) await untilAborted(this.site.lease.prepareConfirmation(), signal ?? this.signal);
     const nodes = [this.main, ...this.runningAuxiliaries.map(({ node }) => node)];
     await Promise.all(nodes.map((node) => node.settled(signal)));
   }
@@ -325,7 +247,7 @@ export class Site implements LateAuxiliaries {
   private buildNode(): Node {
     const { main } = this;
     const { dbPath, status, cursors, nodes, changes, problems } = main;
-    const writeLease = this.lease ?? main.writeLease;
+    const writeLease = this.site?.lease ?? main.writeLease;
     return {
       get id() {
         return main.id;

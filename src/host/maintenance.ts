@@ -11,7 +11,7 @@ import type { Runtime } from "../core/runtime_interface.ts";
 import { bytesToHex } from "../wire/bytes.ts";
 import { MAINTENANCE_KEY, type MaintenanceRecord, type SitePause } from "./site_pause.ts";
 import { COMMAND_EXIT_MS, type Outcome, reinstateDatabase, saveDatabase } from "./saved_database.ts";
-import type { Site } from "./host.ts";
+import type { Host } from "./host.ts";
 
 const HEARTBEAT_INTERVAL_MS = 2_000;
 const POLL_INTERVAL_MS = 100;
@@ -31,9 +31,9 @@ export class SiteMaintenance implements Maintenance {
   /** The latest step that copies files. It cannot be interrupted. */
   private copying: Promise<void> | undefined;
 
-  constructor(private readonly broker: Broker, private readonly site: Site, private readonly runtime: Runtime) {
+  constructor(private readonly broker: Broker, private readonly host: Host, private readonly runtime: Runtime) {
     this.id = bytesToHex(runtime.random.bytes(8));
-    this.pause = site.pause;
+    this.pause = host.pause;
   }
 
   async advance(request: MaintenanceStep, signal: AbortSignal): Promise<void> {
@@ -77,16 +77,16 @@ export class SiteMaintenance implements Maintenance {
   private async save(databases: readonly string[], signal: AbortSignal): Promise<void> {
     // The command has the lease by now, so no node can resume without revoking it.
     await this.requireRunning(signal);
-    this.restoreLinks = this.site.links.save();
+    this.restoreLinks = this.host.links.save();
     for (const dbPath of databases) {
-      this.suspended.set(dbPath, this.site.suspend(dbPath));
+      this.suspended.set(dbPath, this.host.suspend(dbPath));
       this.pause.hasSavedDatabases = true;
       await saveDatabase(dbPath);
     }
   }
 
   private requireLinks(): void {
-    const problem = this.site.links.findProblem();
+    const problem = this.host.links.findProblem();
     if (problem !== undefined) throw new Error(`${problem}. Let the command replace that file instead of the link`);
   }
 

@@ -8,10 +8,9 @@ import type { Log } from "../core/runtime_interface.ts";
 import { createDirectoryDurably, renameDurably } from "../runtime/atomic_file.ts";
 import { readMetadata } from "../sqlite/catalog/internal_tables.ts";
 import { journalMode } from "../sqlite/driver/pragmas.ts";
-import { findDatabase, isRunning, type NodePlace, withDatabase } from "../state/data_directory.ts";
+import { findDatabase, hasFile, isRunning, type NodePlace, withDatabase } from "../state/data_directory.ts";
 import { backupPath } from "../state/metadata_backup.ts";
 import { readSite } from "../state/site_file.ts";
-import { hasFile } from "../parts/site/auxiliary.ts";
 import { copyDurably } from "./saved_database.ts";
 
 const FOLDER_PREFIX = "previous-cluster-";

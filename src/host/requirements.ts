@@ -8,20 +8,37 @@ import { formatCommand, quoteShellWord } from "../core/format.ts";
 import { retryBroker } from "../core/retry.ts";
 import type { Runtime } from "../core/runtime_interface.ts";
 import { runTask } from "../core/task_runner.ts";
-import type { Auxiliary } from "../parts/site/auxiliary.ts";
-import { FILES_DATABASE } from "../state/site_file.ts";
+import { FILES_DATABASE, readSite, type SiteDatabase } from "../state/site_file.ts";
+import { hasFile, isReplicated } from "../state/data_directory.ts";
+import { recoverLink } from "./database_links.ts";
 
 const POLL_INTERVAL_MS = 5_000;
 
 /** This node may add nothing to the site, because its command lacks a part of it. */
 export class IncompleteCommandError extends MarmotError {}
 
+export interface ListedDatabase extends SiteDatabase {
+  /** The names of the directories whose files it holds. */
+  readonly directories?: readonly string[];
+}
+
 interface FollowOptions {
   readonly runtime: Runtime;
   readonly signal: AbortSignal;
   /** Returns the auxiliaries that this process has added to the lists. */
-  listRegistered(): readonly Auxiliary[];
+  listRegistered(): readonly ListedDatabase[];
   onRead(): void;
+}
+
+/** @throws MarmotError (usage) if the database is an auxiliary of another one */
+export function requireMainDatabase(path: string): void {
+  recoverLink(path);
+  const site = readSite(path);
+  if (site.named === undefined || !hasFile(path) || !isReplicated(path)) return;
+  throw new MarmotError(
+    `Cannot replicate ${path} as the main database: it belongs to the site of ${site.main}. List that database first.`,
+    EXIT.usage,
+  );
 }
 
 export class SiteRequirements {
@@ -29,10 +46,10 @@ export class SiteRequirements {
   databases: readonly string[] | undefined;
   private directories: readonly string[] = [];
 
-  constructor(private readonly mainPath: string, private readonly auxiliaries: readonly Auxiliary[]) {}
+  constructor(private readonly mainPath: string, private readonly auxiliaries: readonly ListedDatabase[]) {}
 
   /** Returns true if registering the auxiliary would add nothing to the site. */
-  includes({ name, directories = [] }: Auxiliary): boolean {
+  includes({ name, directories = [] }: ListedDatabase): boolean {
     return this.databases?.includes(name) === true && directories.every((one) => this.directories.includes(one));
   }
 
@@ -112,6 +129,6 @@ export class SiteRequirements {
   }
 }
 
-function listDirectories(auxiliaries: readonly Auxiliary[]): string[] {
+function listDirectories(auxiliaries: readonly ListedDatabase[]): string[] {
   return auxiliaries.flatMap(({ directories = [] }) => directories);
 }

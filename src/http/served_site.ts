@@ -12,7 +12,7 @@ export interface ServedNode {
   readonly store: Store | undefined;
   /** Returns undefined until the node has connected. */
   broker(): Broker | undefined;
-  readonly site?: { readonly runningAuxiliaries: readonly (ServedNode & { readonly name: string })[] };
+  readonly host?: { readonly runningAuxiliaries: readonly (ServedNode & { readonly name: string })[] };
 }
 
 export interface ServedDatabase {
@@ -33,7 +33,7 @@ export class ServedSite {
   get databases(): ServedDatabase[] {
     return [
       this.main,
-      ...this.started.site?.runningAuxiliaries.map((auxiliary) => this.serve(auxiliary.name, auxiliary)) ?? [],
+      ...this.started.host?.runningAuxiliaries.map((auxiliary) => this.serve(auxiliary.name, auxiliary)) ?? [],
     ];
   }
 

@@ -24,11 +24,11 @@ import { monitorLocalMigrations } from "./local_migrations.ts";
 import { monitorRetention } from "./retention_monitor.ts";
 import { runVerifyScheduler } from "./verify_scheduler.ts";
 import type { SiteLayout } from "../state/site_file.ts";
-import type { SnapshotPlan } from "../snapshot/scheduler.ts";
-import { BackupTasks } from "../parts/backup/backup_tasks.ts";
+import type { SnapshotContext, SnapshotPlan } from "../snapshot/scheduler.ts";
 import { monitorSplits } from "../cluster/splits.ts";
 import { monitorDamage } from "./damage_monitor.ts";
 import { removeAbsentNodes } from "../cluster/absent_nodes.ts";
+import { assertInvariant } from "../core/errors.ts";
 
 /** Apart from the wait for the backup, a shutdown must complete within two seconds. */
 const STOP_REPORT_TIMEOUT_MS = 200;
@@ -46,8 +46,25 @@ interface TaskContext {
   replication(): Replication;
 }
 
-interface TaskSettings {
+export interface BackupContext extends Pick<SnapshotContext, "dbPath" | "runtime" | "problems" | "signal" | "status"> {
+  readonly place: NodePlace;
+  readonly site: SiteLayout;
+  readonly activity: WakeSource;
+  /** Resolves once the changes committed so far have been read back from the stream. */
+  settled(): Promise<void>;
+}
+
+interface Backup {
+  /** Runs until the node's signal is aborted. */
+  run(): Promise<void>;
+  /** Returns false if the backup may lack changes. */
+  finish(): Promise<boolean>;
+}
+
+export interface TaskSettings {
   readonly snapshots?: SnapshotPlan | undefined;
+  /** Required with `snapshots`. */
+  readonly createBackup?: ((plan: SnapshotPlan, broker: Broker, node: BackupContext) => Backup) | undefined;
   /** The interval between snapshots cached in the broker. Only used without `snapshots`. */
   readonly snapshotEveryMs?: number | undefined;
   /** The interval between verifications. Defaults to one day. */
@@ -57,11 +74,12 @@ interface TaskSettings {
 export class BackgroundTasks {
   private running: Promise<unknown> | undefined;
   private broker: Broker | undefined;
-  private backup: BackupTasks | undefined;
+  private backup: Backup | undefined;
   private readonly previousNodeId: string | undefined;
 
   /** Reads the previous node ID from the status file, so it must run before the node overwrites that file. */
   constructor(private readonly plan: TaskSettings, private readonly context: TaskContext) {
+    assertInvariant(plan.snapshots === undefined || plan.createBackup !== undefined, "a store has a backup");
     removeAbandonedTempFiles(context.place, true);
     this.previousNodeId = readStatusFile(context.place)?.id;
   }
@@ -119,7 +137,7 @@ export class BackgroundTasks {
       return true;
     };
     const onAwaited = () => requestCommit(context.place.folder);
-    this.backup = snapshots && new BackupTasks(snapshots, broker, { ...node, settled });
+    this.backup = snapshots && this.plan.createBackup!(snapshots, broker, { ...node, settled });
     await Promise.all([
       monitorDamage(context),
       monitorSplits(broker.registry, { ...context, nodeId: () => context.replication().nodeId, hasRejoined }),

@@ -1,6 +1,5 @@
 /** Finds out how a database that the node does not know compares with the cluster. See docs/internals/repair.md. */
 import { join } from "node:path";
-import { cooperativeReads } from "../parts/backup/snapshot/table_watcher.ts";
 import { cloneFromCluster } from "../snapshot/transfer/clone_from_cluster.ts";
 import { isProposedByPeer, proposeFreshStart } from "../cluster/fresh_start.ts";
 import {
@@ -30,6 +29,7 @@ import { backupPath, readFormerNode } from "../state/metadata_backup.ts";
 import type { ClusterFacts } from "../state/start_decision.ts";
 import { describeTables, type FactSources, observeDisk } from "../state/start_facts.ts";
 import type { Settings } from "./options.ts";
+import { cooperativeReads } from "../snapshot/cooperative_reads.ts";
 
 /** After this time, the start reports that it is waiting, and repeats the whole examination. */
 const BROKER_TIMEOUT_MS = 60_000;

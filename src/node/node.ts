@@ -21,7 +21,7 @@ import {
   toDatabaseError,
   tryLockNode,
 } from "../state/data_directory.ts";
-import { BackgroundTasks } from "./background_tasks.ts";
+import { BackgroundTasks, type TaskSettings } from "./background_tasks.ts";
 import { BrokerSession } from "./broker_session.ts";
 import { DatabaseSession } from "./database_session.ts";
 import { Resync, type ResyncOptions } from "./resync.ts";
@@ -33,7 +33,6 @@ import { Problems } from "../core/problems.ts";
 import { NodeWriteLease, withWriteLease } from "../replication/lease/write_lease.ts";
 import type { Replication } from "../replication/replication.ts";
 import type { Log } from "../core/runtime_interface.ts";
-import { cooperativeReads } from "../parts/backup/snapshot/table_watcher.ts";
 import { cloneFromCluster } from "../snapshot/transfer/clone_from_cluster.ts";
 import { ReplacedError } from "../sqlite/driver/connection.ts";
 import { hasInternalTables } from "../sqlite/catalog/internal_tables.ts";
@@ -58,13 +57,14 @@ import { hasPeers, recordPeers } from "../sqlite/metadata/peers.ts";
 import { markStarting } from "../state/startup.ts";
 import { waitUntilInSync } from "../replication/catch_up.ts";
 import { giveToDirectoryOwner } from "../runtime/file_owner.ts";
+import { cooperativeReads } from "../snapshot/cooperative_reads.ts";
 
 /** The delay before retrying an unreachable broker or an unusable database. */
 const RETRY_DELAY_MS = 1_000;
 /** `marmot status` briefly holds the data directory's lock. Wait, so as not to mistake it for a running node. */
 const LOCK_TIMEOUT_MS = 500;
 
-export interface StartupOptions extends NodeOptions {
+export interface StartupOptions extends NodeOptions, Pick<TaskSettings, "createBackup"> {
   /** Replaces `connect` where the start cannot continue without a broker, and may therefore wait for one. */
   readonly connectFirst?: NodeOptions["connect"] | undefined;
   /** True for a member by invitation, on which a copy of another node's database becomes a new node. */
@@ -73,7 +73,7 @@ export interface StartupOptions extends NodeOptions {
   readonly onStarted?: () => void;
 }
 
-/** What a node knows of the site that runs it and owns its broker connection. */
+/** What a node knows of the host that runs it and owns its broker connection. */
 export interface NodeHost {
   /** By default, the database is alone. */
   readonly site?: SiteLayout;
@@ -149,7 +149,7 @@ export class RunningNode implements Node {
   private stopping: Promise<void> | undefined;
 
   constructor(
-    nodeOptions: NodeOptions,
+    nodeOptions: StartupOptions,
     private readonly place: NodePlace,
     private readonly lock: NodeLock,
     private readonly host: NodeHost = {},

@@ -2,7 +2,6 @@
 import { readdirSync, rmSync, statSync } from "node:fs";
 import { basename, dirname, join } from "node:path";
 import type { ChangeStream } from "../core/change_stream_interface.ts";
-import type { SiteMarker } from "../parts/backup/snapshot/site_mark.ts";
 import { cloneDatabase } from "./clone.ts";
 import type { Database } from "../core/database_interface.ts";
 import { errorMessage, EXIT, MarmotError } from "../core/errors.ts";
@@ -33,12 +32,11 @@ import {
   writeManifest,
 } from "./manifest.ts";
 import { scanTableStates } from "../sqlite/copy/table_states.ts";
-import { cooperativeReads } from "../parts/backup/snapshot/table_watcher.ts";
 import { formatBytes } from "../core/format.ts";
 import { readFreeBytes } from "../runtime/free_space.ts";
 import { uploadChunks } from "./chunks.ts";
-import type { BlockBackup } from "../parts/backup/snapshot/block_backup.ts";
 import { moveEntry } from "../runtime/atomic_file.ts";
+import { cooperativeReads } from "./cooperative_reads.ts";
 
 const TEMP_FILE_PATTERN = /^snapshot-.*\.db/;
 const NODE_TAG = ".node";
@@ -68,12 +66,17 @@ export interface SnapshotOptions {
   readonly skipped?: Manifest["skipped"];
   /** The result of `measureClockLead`. */
   readonly clockLeadMs?: number | undefined;
-  readonly marker?: SiteMarker | undefined;
+  readonly marker?: { read(): Promise<Manifest["mark"]> } | undefined;
   /** Set for a backup of the files' database. A node that gets a snapshot from the broker asks its peers instead. */
-  readonly blocks?: BlockBackup | undefined;
+  readonly blocks?: SnapshotBlocks | undefined;
   readonly companions?: Manifest["companions"];
   /** The snapshot consumes this clone instead of making one. */
   readonly clone?: TimedClone | undefined;
+}
+
+export interface SnapshotBlocks {
+  /** Stores the blocks that the copy names, and returns the number that could not be found. */
+  addSnapshot(id: string, copyPath: string, runtime: Pick<Runtime, "clock" | "log">): Promise<number>;
 }
 
 export interface TimedClone {

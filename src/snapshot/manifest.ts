@@ -3,7 +3,7 @@ import { createHash } from "node:crypto";
 import { EXIT, MarmotError } from "../core/errors.ts";
 import type { Store } from "../core/store_interface.ts";
 import type { TableState } from "../sqlite/copy/table_states.ts";
-import type { SiteMark } from "../parts/backup/snapshot/site_mark.ts";
+import { CHANGED_PATHS_TABLE } from "../core/table_filter.ts";
 
 /** Increment this when older versions can no longer restore new snapshots. */
 const FORMAT_VERSION = 1;
@@ -213,4 +213,26 @@ function decodeJson<T>(data: Uint8Array): T | undefined {
   } catch {
     return undefined;
   }
+}
+
+/** Stored as JSON in segments and manifests. It is read after their content, so it covers all that they depend on. */
+export interface SiteMark {
+  /** In milliseconds since the epoch, on the archive's timeline. */
+  readonly time: number;
+  readonly others: readonly {
+    readonly name: string;
+    /** For each shard, a sequence that no change followed at that time. Null if the streams did not answer. */
+    readonly positions: readonly number[] | null;
+  }[];
+}
+
+export function describeOmissions({ emptied, behind }: Manifest): string[] {
+  const notes: string[] = [];
+  if (emptied.some((table) => table !== CHANGED_PATHS_TABLE)) {
+    notes.push(`These tables are not replicated and are empty in the snapshot: ${emptied.join(", ")}`);
+  }
+  if (behind.length > 0) {
+    notes.push(`These tables lack changes from other nodes that were waiting for a migration: ${behind.join(", ")}`);
+  }
+  return notes;
 }

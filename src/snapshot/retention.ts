@@ -1,6 +1,6 @@
 /** Selects the snapshots to keep. */
 import type { Manifest } from "./manifest.ts";
-import { diffTables } from "../parts/backup/snapshot/table_reports.ts";
+import { diffTables } from "./table_changes.ts";
 
 /** Bounds the store of an application that migrates all the time, unless `keep` is larger. */
 const MAX_MIGRATION_SNAPSHOTS = 48;

@@ -1,5 +1,5 @@
 /** Schedules snapshots and removes expired ones. A registry lease selects the node that takes each snapshot. */
-import { runTask, type TaskProblem } from "../core/task_runner.ts";
+import { type Notifier, runTask, type TaskProblem } from "../core/task_runner.ts";
 import type { Registry } from "../core/broker_interface.ts";
 import { readDatabaseClusterId } from "../cluster/membership.ts";
 import type { ChangeStream } from "../core/change_stream_interface.ts";
@@ -9,17 +9,12 @@ import type { Runtime } from "../core/runtime_interface.ts";
 import type { NodeStatus } from "../state/status.ts";
 import type { Store } from "../core/store_interface.ts";
 import { type Heartbeat, withHeartbeat } from "../core/heartbeat.ts";
-import { jsonKey, type RegistryKey, supportsKeys } from "../core/registry_client.ts";
+import { jsonKey, type RegistryKey } from "../core/registry_client.ts";
 import { type Claim, TaskLease, TimestampClamp } from "../core/task_lease.ts";
-import type { SiteMarker } from "../parts/backup/snapshot/site_mark.ts";
 import { errorMessage } from "../core/errors.ts";
 import { type Retention, selectRetained } from "./retention.ts";
-import { BackupProblem } from "../parts/backup/snapshot/backup_problem.ts";
-import { createSnapshot, measureClockLead } from "./create.ts";
+import { createSnapshot, measureClockLead, type SnapshotBlocks, type SnapshotOptions } from "./create.ts";
 import { type Manifest, readManifests, removeSnapshot } from "./manifest.ts";
-import type { TableMonitor } from "../parts/backup/snapshot/table_monitor.ts";
-import { TableReports } from "../parts/backup/snapshot/table_reports.ts";
-import type { BlockBackup } from "../parts/backup/snapshot/block_backup.ts";
 import type { SiteLayout } from "../state/site_file.ts";
 
 /** Nodes check for a due snapshot CHECKS_PER_INTERVAL times per snapshot interval, and at least this often. */
@@ -110,10 +105,15 @@ export interface SnapshotContext {
   readonly problems: Problems;
   readonly signal: AbortSignal;
   status(): Pick<NodeStatus, "id" | "connected" | "shards" | "parked">;
-  /** Set for a backup store, but not for the broker's snapshot cache. */
-  readonly monitor?: Pick<TableMonitor, "demand" | "scan" | "refresh" | "prompted">;
-  readonly blocks?: BlockBackup | undefined;
-  readonly marker?: SiteMarker;
+  /** Set for a backup store, but not for the broker's snapshot cache. See `TableMonitor`. */
+  readonly monitor?: {
+    readonly demand: "none" | "scheduled" | "prompt";
+    readonly prompted: Notifier;
+    scan(): Promise<number>;
+    refresh(): Promise<void>;
+  };
+  readonly blocks?: SnapshotBlocks & { waitForScan(): Promise<void> } | undefined;
+  readonly marker?: SnapshotOptions["marker"];
   /** Supply the broker's time. */
   readonly streams?: readonly ChangeStream[];
   /** Resolves once the changes committed so far have been read back from the stream. */
@@ -122,15 +122,6 @@ export interface SnapshotContext {
   stoppingSince?(): number | undefined;
   /** Reads the archive further. Returns a reason if it cannot stand in for a snapshot. */
   readonly checkArchive?: (previous: Coverage) => Promise<Coverage | string>;
-}
-
-/** Takes snapshots until the signal is aborted. Does nothing if the registry lacks the keys needed for a lease. */
-export async function runSnapshotScheduler(
-  plan: SnapshotPlan,
-  registry: Registry,
-  context: SnapshotContext,
-): Promise<void> {
-  if (supportsKeys(registry)) await new SnapshotScheduler(plan, registry, context).run();
 }
 
 /** The node, time and store of the last snapshot, available without access to the store. */
@@ -154,7 +145,8 @@ export async function requestSnapshot(registry: Registry, { isUrgent }: { isUrge
   return id !== undefined;
 }
 
-export class SnapshotScheduler {
+/** The broker's cache and the backup each have a subclass. */
+export abstract class SnapshotScheduler<Context extends SnapshotContext = SnapshotContext> {
   /** See `SnapshotOptions.isThrottled`. */
   protected readonly isThrottled: boolean = false;
   private storeCheckedAt = -Infinity;
@@ -169,7 +161,7 @@ export class SnapshotScheduler {
   constructor(
     protected readonly plan: SnapshotPlan,
     protected readonly registry: Registry,
-    protected readonly context: SnapshotContext,
+    protected readonly context: Context,
     protected readonly key: RegistryKey<SnapshotRecord> = SNAPSHOT_KEY,
   ) {
     this.lease = new TaskLease(registry, key, { durationMs: LEASE_DURATION_MS, reentrant: true });
@@ -239,9 +231,10 @@ export class SnapshotScheduler {
     return monitor.demand === "none" ? this.checkIntervalMs : -this.checkIntervalMs;
   }
 
-  protected createProblem(): TaskProblem {
-    return new BackupProblem("cannot store snapshot", this.context);
-  }
+  protected abstract createProblem(): TaskProblem;
+
+  /** Removes what only the expired snapshots needed. */
+  protected pruneDependents?(cluster: string | null, oldestRetainedAt: number): Promise<void>;
 
   /** Acquires the lease if a snapshot is due and no other node is taking it. Returns whether it was acquired. */
   protected async claimIfDue(): Promise<boolean> {
@@ -389,10 +382,6 @@ export class SnapshotScheduler {
     for (const { id } of snapshots) {
       if (!retained.some((snapshot) => snapshot.id === id)) await removeSnapshot(store, id, signal);
     }
-    await this.context.blocks?.stored.prune(Date.now());
-    if (this.context.monitor === undefined || newest.cluster === null) return;
-    await new TableReports(store, newest.cluster, signal).prune(
-      Math.min(...retained.map(({ time }) => Date.parse(time))),
-    );
+    await this.pruneDependents?.(newest.cluster, Math.min(...retained.map(({ time }) => Date.parse(time))));
   }
 }

@@ -39,6 +39,7 @@ import { describeOwner } from "../runtime/permissions.ts";
 import { markDamaged } from "./damage_marker.ts";
 import { originalPath } from "../runtime/original_database.ts";
 import { requireVisible, resolveDatabasePaths } from "./database_paths.ts";
+import { hasInternalTables } from "../sqlite/catalog/internal_tables.ts";
 
 const GROUP_WRITE_BIT = 0o020;
 /** A large file is truncated in steps of this size, with a pause after each step so that commits can proceed. */
@@ -332,4 +333,17 @@ function withErrorContext<T>(context: string, path: string, action: () => T): T 
     const advice = isAccessDenied(error) ? describeOwner(path) : "Check the directory.";
     throw new MarmotError(`${context}: ${errorMessage(error)}. ${advice}`, EXIT.database, { cause: error });
   }
+}
+
+/** Returns whether the file exists and is empty, as SQLite leaves a new database before the first write. */
+export function isEmptyFile(path: string): boolean {
+  return statSync(path, { throwIfNoEntry: false })?.size === 0;
+}
+
+export function hasFile(dbPath: string): boolean {
+  return existsSync(dbPath) && !isEmptyFile(dbPath);
+}
+
+export function isReplicated(dbPath: string): boolean {
+  return withDatabase(dbPath, { readOnly: true }, hasInternalTables);
 }

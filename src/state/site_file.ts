@@ -70,6 +70,10 @@ export function filesDatabasePath(folder: string): string {
   return join(folder, "files.db");
 }
 
+export function blocksPath(filesPath: string): string {
+  return join(dirname(filesPath), "blocks");
+}
+
 export function saveAuxiliaries(main: string, auxiliaries: readonly Omit<SiteDatabase, "kind">[]): void {
   if (auxiliaries.length === 0) return rmSync(siteFilePath(main), { force: true });
   save(main, { members: auxiliaries.map(({ name, dbPath }) => ({ name, dbPath: relative(dirname(main), dbPath) })) });

@@ -15,6 +15,7 @@ import { waitUntil } from "../harness/cluster.ts";
 import { createRecordingLog, type RecordingLog } from "../harness/recording_log.ts";
 import { startNatsServer } from "../harness/nats.ts";
 import { tempFolder } from "../harness/tmp.ts";
+import { createBackup } from "../../src/parts/backup/backup_tasks.ts";
 
 const SNAPSHOT_INTERVAL_MS = 400;
 const SNAPSHOTS_TO_KEEP = 2;
@@ -30,6 +31,7 @@ test("creates each snapshot on one node, creates none while idle, and removes ol
       dbPath: folder.file(name),
       connect: () => connectBroker({ urls: [server.url] }, log),
       runtime: systemRuntime(log),
+      createBackup,
       snapshots: { store: new FilesystemStore(store), everyMs: SNAPSHOT_INTERVAL_MS, keep: SNAPSHOTS_TO_KEEP },
     });
   const apps = logs.map((_, index) => new DatabaseSync(folder.file(`${index}.db`), { timeout: 5_000 }));

@@ -12,7 +12,7 @@ import {
 } from "node:fs";
 import { DatabaseSync } from "node:sqlite";
 import { test } from "node:test";
-import { type Auxiliary, listAuxiliaries } from "../../src/parts/site/auxiliary.ts";
+import { listAuxiliaries } from "../../src/parts/site/auxiliary.ts";
 import { startFromConfig } from "../../src/app/start.ts";
 import { watchForStrayWrites } from "../../src/parts/site/stray_writes.ts";
 import { DATABASES_KEY } from "../../src/cluster/site_databases.ts";
@@ -33,6 +33,9 @@ import { createRecordingLog } from "../harness/recording_log.ts";
 import { marmotCommand } from "../harness/runtime.ts";
 import { soakOnly } from "../harness/soak.ts";
 import { tempFolder } from "../harness/tmp.ts";
+import type { Auxiliary } from "../../src/host/site_interface.ts";
+import type { RunningSite } from "../../src/parts/site/site.ts";
+import { requireMainDatabase } from "../../src/host/requirements.ts";
 
 const CREATE = "PRAGMA journal_mode = WAL; CREATE TABLE item(number INTEGER PRIMARY KEY);";
 const INSERT = "INSERT INTO item SELECT coalesce(max(number), 0) + 1 FROM item";
@@ -102,7 +105,7 @@ test("one lease serializes the writes to all databases, and its position covers 
 
   // A database that a request leaves alone gets no message.
   await sites.a.node.withWriteLease(async () => {
-    const [stream] = sites.a.site!.runningAuxiliaries[0]!.broker()!.streams;
+    const [stream] = sites.a.host!.runningAuxiliaries[0]!.broker()!.streams;
     const { lastSequence } = await stream!.state();
     await sites.a.node.withWriteLease(() => count("a/app.db", INSERT));
     assert.equal((await stream!.state()).lastSequence, lastSequence);
@@ -122,7 +125,7 @@ test("a site gains a database that the application creates, and a node without i
   const [a, without] = [await world.start("a", ["late.db"]), await world.start("b", [])];
   assert.ok(!existsSync(locate("a/late.db")));
   await a.node.withWriteLease(() => count("a/late.db", CREATE + INSERT));
-  await waitUntil("the other node notices", () => Promise.resolve(without.site!.lacksDatabase));
+  await waitUntil("the other node notices", () => Promise.resolve(without.host!.lacksDatabase));
   await assert.rejects(without.node.withWriteLease(() => {}), /the site also has late\.db/);
   await without.node.stop();
 
@@ -133,10 +136,10 @@ test("a site gains a database that the application creates, and a node without i
   const b = await world.start("b", ["late.db"], { create: true });
   assert.equal(await b.node.withWriteLease(() => count("b/late.db")), 1);
   await b.node.stop();
-  assert.throws(() => listAuxiliaries(locate("b/late.db"), []), /belongs to the site of .*app\.db/);
+  assert.throws(() => requireMainDatabase(locate("b/late.db")), /belongs to the site of .*app\.db/);
 
   assert.equal((await world.marmot(`forget a/late.db ${b.node.id}`)).code, 0);
-  assert.equal((await a.site!.runningAuxiliaries[0]!.node.nodes()).length, 1);
+  assert.equal((await a.host!.runningAuxiliaries[0]!.node.nodes()).length, 1);
   assert.equal((await world.marmot("forget a/app.db late.db")).code, 0);
   count("c/app.db", CREATE);
   count("c/late.db", `${CREATE} INSERT INTO item VALUES (9)`);
@@ -153,7 +156,7 @@ soakOnly(test)("a new database is required only once a node that has it can serv
   const without = await world.start("b", []);
   assert.equal(await without.node.withWriteLease(() => world.count("b/app.db", INSERT)), 1);
   await a.node.withWriteLease(() => world.count("a/new.db", INSERT));
-  await waitUntil("the other node notices", () => Promise.resolve(without.site!.lacksDatabase));
+  await waitUntil("the other node notices", () => Promise.resolve(without.host!.lacksDatabase));
 });
 
 test("new databases and uploads can be fetched without the only node that had them", async () => {
@@ -189,16 +192,16 @@ test("a node with a mistyped name confirms nothing and does not stop the others"
   }
 
   const b = await world.start("b", [], { files: ["b/upload"] });
-  assert.ok(b.site!.lacksDatabase);
+  assert.ok(b.host!.lacksDatabase);
   await assert.rejects(b.node.withWriteLease(() => {}), /the site also has --files uploads,.* uploads\/`/);
   await assert.rejects(b.node.writeLease.confirmUnleased(AbortSignal.timeout(WAIT_TIMEOUT_MS)), OutcomeUnknownError);
   assert.equal(await a.node.withWriteLease(() => count("a/app.db", INSERT)), 1);
 
   // Once the old directory is retired, the other name is a new directory.
   assert.equal((await world.marmot("forget a/app.db uploads/")).code, 0);
-  await waitUntil("the node notices", () => Promise.resolve(!b.site!.lacksDatabase));
+  await waitUntil("the node notices", () => Promise.resolve(!b.host!.lacksDatabase));
   assert.equal(await b.node.withWriteLease(() => count("b/app.db", INSERT)), 2);
-  await waitUntil("the other node notices", () => Promise.resolve(a.site!.lacksDatabase));
+  await waitUntil("the other node notices", () => Promise.resolve(a.host!.lacksDatabase));
   assert.equal(readFileSync(locate("a/uploads/x"), "utf8"), "1");
 });
 
@@ -219,8 +222,11 @@ soakOnly(test)("a further directory on a read-only node does not stop the writab
   await using world = await createWorld();
   const a = await world.start("a", [], { files: ["a/up"] });
   const b = await world.start("b", [], { files: ["b/up", "b/other"], readOnly: true });
-  await waitUntil("the node has started its auxiliaries", () => Promise.resolve(b.site!.isComplete));
-  assert.equal(await a.site!.mustFetch(), false);
+  await waitUntil(
+    "the node has started its auxiliaries",
+    () => Promise.resolve((b.host!.site as RunningSite).isComplete),
+  );
+  assert.equal(await (a.host!.site as RunningSite).mustFetch(), false);
   assert.equal(await a.node.withWriteLease(() => world.count("a/app.db", INSERT)), 1);
 });
 
@@ -255,7 +261,7 @@ test("doctor reports an application that writes to another database", async () =
   // Reading the status would open the database, as an application does that uses it.
   await waitUntil("the node reports both", () => {
     successfulWrites += 20;
-    started.site!.proxyReport = { requests, successfulWrites, writingRoutes: [] };
+    started.host!.proxyReport = { requests, successfulWrites, writingRoutes: [] };
     return Promise.resolve(started.node.problems.active.length === 2);
   });
   await expectFindings("unlisted_database,unused_database");

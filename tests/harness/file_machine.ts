@@ -10,7 +10,7 @@ import { connectBroker } from "../../src/nats/jetstream_broker.ts";
 import { type RunningNode, startNode } from "../../src/node/node.ts";
 import { openDirectoryEvents } from "../../src/parts/uploads/directory_events.ts";
 import { systemClock, systemRuntime } from "../../src/runtime/system_runtime.ts";
-import { createFileHooks } from "../../src/parts/uploads/files_database.ts";
+import { createFileHooks } from "../../src/parts/uploads/part.ts";
 import { SiteLease } from "../../src/parts/site/site_lease.ts";
 import { createFileTables } from "../../src/parts/uploads/sqlite/file_tables.ts";
 import { digestOf } from "../../src/parts/uploads/block_store.ts";

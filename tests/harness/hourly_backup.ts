@@ -6,7 +6,7 @@ import { replayArchive } from "../../src/parts/backup/restore/replay.ts";
 import { type RestoreResult, restoreToFile } from "../../src/parts/backup/restore/restore.ts";
 import { type Manifest, readManifests } from "../../src/snapshot/manifest.ts";
 import type { Retention } from "../../src/snapshot/retention.ts";
-import { type Coverage, SNAPSHOT_KEY, SnapshotScheduler } from "../../src/snapshot/scheduler.ts";
+import { type Coverage, SNAPSHOT_KEY } from "../../src/snapshot/scheduler.ts";
 import { TableMonitor } from "../../src/parts/backup/snapshot/table_monitor.ts";
 import { FilesystemStore } from "../../src/snapshot/filesystem_store.ts";
 import { Notifier } from "../../src/core/task_runner.ts";
@@ -14,6 +14,7 @@ import type { Node } from "../../src/node/node.ts";
 import { systemRuntime } from "../../src/runtime/system_runtime.ts";
 import type { MemoryCluster } from "./memory_cluster.ts";
 import { createProblems, createRecordingLog } from "./recording_log.ts";
+import { BackupScheduler } from "../../src/parts/backup/snapshot/backup_scheduler.ts";
 
 const HOUR_MS = 3_600_000;
 
@@ -69,7 +70,7 @@ export class HourlyBackup {
     await monitor.scan();
     const plan = { ...this.retention, store, everyMs: HOUR_MS };
     const checkArchive = (previous: Coverage) => extendCoverage(store, previous, this.context);
-    await new SnapshotScheduler(plan, registry, { ...this.context, monitor, checkArchive }).check();
+    await new BackupScheduler(plan, registry, { ...this.context, monitor, checkArchive }).check();
   }
 
   async listSnapshots(): Promise<readonly Manifest[]> {

@@ -19,11 +19,14 @@ const LAYERS = [
   ["sqlite", "nats"],
   ["state", "schema", "broker"],
   ["replication", "cluster"],
-  ["backup", "doctor", "files"],
+  ["snapshot", "doctor"],
   ["node"],
   ["channel"],
-  ["http", "proxy"],
-  ["site"],
+  ["http"],
+  ["host"],
+  ["parts/uploads", "parts/proxy"],
+  ["parts/backup"],
+  ["parts/site"],
   ["app"],
   ["cli"],
 ];
@@ -36,19 +39,23 @@ const SUBLAYERS: Record<string, string[][]> = {
   ]],
   broker: [["server"], ["gateway"], ["autocluster"]],
   replication: [["capture", "stream", "apply"], ["repair"], ["lease"], ["migration"], ["."]],
-  backup: [["stores"], ["snapshot"], ["archive"], ["restore"], ["transfer"]],
+  snapshot: [["."], ["transfer"]],
+  "parts/uploads": [["sqlite"], ["."]],
+  "parts/backup": [["stores", "sqlite"], ["snapshot"], ["archive"], ["restore"], ["."]],
   node: [[".", "admin"]],
   http: [["page"], ["."]],
   app: [["."], ["library"]],
-  cli: [["commands"], ["supervisor"], ["."]],
+  cli: [["commands"], ["supervisor", "backup"], ["."]],
 };
 
 /** All other code uses the broker interface, which lets the simulation replace NATS. */
-const MAY_USE_NATS = /^src\/(nats|broker|app|cli)\//;
-const MAY_USE_PACKAGES = /^src\/((nats|broker|backup\/stores|config|http|app|cli)\/|runtime\/logger\.ts)/;
+const MAY_USE_NATS = /^src\/(nats|broker|app|cli|parts\/backup\/commands)\//;
+const MAY_USE_PACKAGES = /^src\/((nats|broker|parts\/backup\/stores|config|http|app|cli)\/|runtime\/logger\.ts)/;
 
 function locate(path: string) {
-  const [, folder = "", subfolder = "."] = posix.dirname(path).split("/");
+  // The commands of the backup rank with the command line.
+  const directory = posix.dirname(path).replace("parts/backup/commands", "cli/backup");
+  const [, folder = "", subfolder = "."] = /^src\/((?:parts\/)?\w+)(?:\/(\w+))?/.exec(directory) ?? [];
   const layer = LAYERS.findIndex((names) => names.includes(folder));
   const sublayer = (SUBLAYERS[folder] ?? [["."]]).findIndex((names) => names.includes(subfolder));
   return path.startsWith("src/") && layer >= 0 && sublayer >= 0 ? { folder, subfolder, layer, sublayer } : undefined;
@@ -106,6 +113,19 @@ test("every source file belongs to a layer and imports only from lower layers", 
   );
 });
 
+/** These files load a part, one of its commands and its thread, respectively. */
+const PART_LOADERS = ["src/app/parts.ts", "src/cli/command_table.ts", "cli.ts"];
+
+test("the sidecar imports no optional part, not even its types, and the loaders import them only on demand", () => {
+  const isInPart = (path: string) => path.startsWith("src/parts/");
+  assertNoViolations(
+    PRODUCT_FILES.filter(({ path }) => !isInPart(path)).flatMap((file) => {
+      const imports = PART_LOADERS.includes(file.path) ? file.loads : file.imports;
+      return importedFiles({ ...file, imports }).filter(isInPart).map((target) => `${file.path} imports ${target}`);
+    }),
+  );
+});
+
 test("source files have no import cycles", () => {
   const graph = new Map(PRODUCT_FILES.map((file) => [file.path, importedFiles(file)]));
   const visited = new Set<string>();
@@ -157,10 +177,10 @@ test("relative imports end in .ts, and no import uses an npm:, jsr: or URL speci
   );
 });
 
-test("SQL appears only in src/sqlite", () => {
+test("SQL appears only in the sqlite folders", () => {
   const sql =
     /^\s*(SELECT\s|INSERT\s|REPLACE\s+INTO|UPDATE\s+["$\w]+\s+SET|DELETE\s+FROM|CREATE\s|DROP\s|ALTER\s|PRAGMA\s|BEGIN(?:$|\s+(?:IMMEDIATE|EXCLUSIVE|DEFERRED))|COMMIT\b|ROLLBACK\b|SAVEPOINT\s|ATTACH\s|VACUUM\b|WITH\s+\w+\s+AS)/;
-  const elsewhere = PRODUCT_FILES.filter(({ path }) => !path.startsWith("src/sqlite/"));
+  const elsewhere = PRODUCT_FILES.filter(({ path }) => !/^src\/(parts\/\w+\/)?sqlite\//.test(path));
   assertNoViolations(
     elsewhere.flatMap(({ path, strings }) =>
       strings.filter((text) => sql.test(text)).map((text) => `${path}: ${text}`)
@@ -231,6 +251,8 @@ const WALL_CLOCK_FILES = [
   "src/parts/backup/snapshot/site_clones.ts",
   "src/parts/backup/restore/recovery_points.ts",
   "src/snapshot/scheduler.ts",
+  "src/parts/backup/snapshot/backup_scheduler.ts",
+  "src/core/format.ts",
   "src/parts/backup/snapshot/site_mark.ts",
   "src/parts/backup/snapshot/table_monitor.ts",
   "src/parts/backup/snapshot/table_watcher.ts",
@@ -264,7 +286,7 @@ const UNSYNCED_WRITERS: Record<string, string[]> = {
   "src/runtime/short_path.ts": ["open"],
   "src/sqlite/driver/wal_guard.ts": ["open"],
   // These fill a temporary file, which is discarded or moved into place with `renameDurably`.
-  "src/parts/backup/restore/restore.ts": ["writeFile"],
+  "src/snapshot/download.ts": ["writeFile"],
   "src/parts/backup/restore/undo_point.ts": ["writeFile"],
   "src/snapshot/chunk_workers.ts": ["open"],
   "src/snapshot/chunks.ts": ["open"],

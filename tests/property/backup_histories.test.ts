@@ -8,7 +8,7 @@ import { test } from "node:test";
 import { ClusterRestore } from "../../src/parts/backup/restore/cluster_restore.ts";
 import { findRecoveryPoint, type RecoveryTarget } from "../../src/parts/backup/restore/recovery_points.ts";
 import { replayArchive } from "../../src/parts/backup/restore/replay.ts";
-import { downloadSnapshot, restoreToFile } from "../../src/parts/backup/restore/restore.ts";
+import { restoreToFile } from "../../src/parts/backup/restore/restore.ts";
 import { UndoPoint } from "../../src/parts/backup/restore/undo_point.ts";
 import { createSnapshot, type TimedClone } from "../../src/snapshot/create.ts";
 import { chunkName } from "../../src/snapshot/manifest.ts";
@@ -23,6 +23,7 @@ import { type BackupMachine, BackupWorld, type Schedule } from "../harness/backu
 import { Random } from "../harness/random.ts";
 import { createRecordingLog } from "../harness/recording_log.ts";
 import { forEachSeed } from "../harness/seeds.ts";
+import { downloadSnapshot } from "../../src/snapshot/download.ts";
 
 const [SECOND, MINUTE, HOUR, DAY] = [1_000, 60_000, 3_600_000, 86_400_000];
 const SCHEMA = "CREATE TABLE note(id TEXT PRIMARY KEY)";

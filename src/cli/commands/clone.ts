@@ -3,9 +3,8 @@ import { statSync } from "node:fs";
 import { connectServer } from "../../app/broker_provider.ts";
 import { resolveDatabasePaths } from "../../state/database_paths.ts";
 import { requireBothOperands } from "../../app/resolve_config.ts";
-import { checkDestination } from "../../parts/backup/restore/restore.ts";
 import { cloneDatabase } from "../../snapshot/clone.ts";
-import { cloneMember, isEmptyFile } from "../../snapshot/transfer/clone_from_cluster.ts";
+import { cloneMember } from "../../snapshot/transfer/clone_from_cluster.ts";
 import { allocateClonePartition, type PartitionAssignment } from "../../cluster/id_allocator.ts";
 import { errorMessage } from "../../core/errors.ts";
 import { formatBytes } from "../../core/format.ts";
@@ -14,7 +13,9 @@ import { bytesToHex } from "../../wire/bytes.ts";
 import { connectNodeBroker, SILENT_LOG } from "./connect.ts";
 import type { CommandContext } from "./context.ts";
 import type { Report } from "./output.ts";
-import { describeOmissions } from "../../parts/backup/commands/snapshots.ts";
+import { describeOmissions } from "../../snapshot/manifest.ts";
+import { checkDestination } from "../../snapshot/download.ts";
+import { isEmptyFile } from "../../state/data_directory.ts";
 
 const TOKEN_BYTES = 8;
 

@@ -5,9 +5,6 @@ import process from "node:process";
 import { KEY_FILE } from "../../app/join_by_invitation.ts";
 import { hasCommandStore } from "../../app/saved_settings.ts";
 import { planMemberTakeover } from "../../app/member_takeover.ts";
-import { finalSequences, findRecoveryPoint, formatTime } from "../../parts/backup/restore/recovery_points.ts";
-import { openAuxiliaryStore } from "../../parts/backup/stores/auxiliary_store.ts";
-import { announceTakeover } from "../../parts/backup/stores/writer_record.ts";
 import { planTakeover } from "../../broker/autocluster/forced_takeover.ts";
 import { getBrokerFiles, readBrokerState } from "../../broker/server/files.ts";
 import { errorMessage, EXIT, type ExitCode, MarmotError } from "../../core/errors.ts";
@@ -26,6 +23,8 @@ import { readMemberFile } from "../../state/membership_file.ts";
 import { listStartedAuxiliaries } from "../../state/site_file.ts";
 import { readReplacedBroker } from "../../state/takeover_files.ts";
 import { type CommandContext, openStore } from "./context.ts";
+import { formatTime } from "../../core/format.ts";
+import { loadBackup } from "../../app/parts.ts";
 
 /** How long to wait for the data directory's lock, which `marmot status` holds briefly. */
 const LOCK_TIMEOUT_MS = 500;
@@ -118,6 +117,7 @@ async function finishMemberTakeover(context: CommandContext, place: NodePlace): 
 /** Tells the old machine of the takeover, and returns notes about the backup. */
 async function informStore(context: CommandContext, place: NodePlace): Promise<string[]> {
   if (!hasCommandStore(context.effective)) return ["This node has no --store. Add it to the command to have a backup."];
+  const { announceTakeover, openAuxiliaryStore } = await loadBackup();
   const [store, signal] = [await openStore(context), AbortSignal.timeout(STORE_TIMEOUT_MS)];
   const { cluster, node } = readProgress(place.dbPath);
   const writer = { node, location: formatLeaseHolder(place) };
@@ -129,6 +129,7 @@ async function informStore(context: CommandContext, place: NodePlace): Promise<s
 }
 
 async function compareWithBackup(dbPath: string, store: Store, signal: AbortSignal): Promise<string[]> {
+  const { finalSequences, findRecoveryPoint } = await loadBackup();
   const { cluster, cursors } = readProgress(dbPath);
   const point = await findRecoveryPoint(store, { cluster }, signal).catch(errorMessage);
   if (typeof point === "string") return [`Warning: cannot compare ${dbPath} with the backup. ${point}`];

@@ -2,7 +2,6 @@
 import { existsSync } from "node:fs";
 import process from "node:process";
 import { type ProcessEnvironment, readConfig, requireDatabase } from "../../app/resolve_config.ts";
-import { openAuxiliaryStore } from "../../parts/backup/stores/auxiliary_store.ts";
 import type { EffectiveConfig } from "../../config/effective.ts";
 import type { Flags } from "../../config/load.ts";
 import { EXIT, MarmotError } from "../../core/errors.ts";
@@ -12,6 +11,7 @@ import { systemRuntime } from "../../runtime/system_runtime.ts";
 import { readSite, type SiteLayout, viewFrom } from "../../state/site_file.ts";
 import { wasStartedUnderLock } from "./enclosing_lock.ts";
 import { createCommandLog, printError } from "./output.ts";
+import { loadBackup } from "../../app/parts.ts";
 
 /** The process is forced to exit if a graceful shutdown takes longer than this. Its own waits need two seconds. */
 const STOP_TIMEOUT_MS = 5_000;
@@ -102,7 +102,7 @@ export async function openStore(context: CommandContext): Promise<Store> {
   );
   const { dbPath } = effective.config;
   const auxiliary = dbPath === undefined ? undefined : context.site.named;
-  return auxiliary === undefined ? store : openAuxiliaryStore(store, auxiliary.name);
+  return auxiliary === undefined ? store : (await loadBackup()).openAuxiliaryStore(store, auxiliary.name);
 }
 
 /**

@@ -1,7 +1,6 @@
 /** Measures the progress of `marmot verify` from the node's partial reports and a count of the local rows. */
 import { errorMessage } from "../../core/errors.ts";
 import type { Progress } from "../../core/runtime_interface.ts";
-import { cooperativeReads } from "../../parts/backup/snapshot/table_watcher.ts";
 import { readSchema } from "../../sqlite/catalog/introspect.ts";
 import { findKeyAtOffset } from "../../sqlite/catalog/table_reader.ts";
 import { openDatabase } from "../../sqlite/driver/connection.ts";
@@ -10,6 +9,7 @@ import { readCapturedTables } from "../../sqlite/metadata/id_partitions.ts";
 import type { VerifyReport } from "../../state/verify_report.ts";
 import type { SqlValue } from "../../wire/change.ts";
 import type { CommandContext } from "./context.ts";
+import { cooperativeReads } from "../../snapshot/cooperative_reads.ts";
 
 /** A verification that ends sooner is not worth counting rows for. */
 const COUNT_DELAY_MS = 500;

@@ -10,12 +10,12 @@ import { listOutageProblems } from "../../core/problems.ts";
 import { pollUntil, retryBroker } from "../../core/retry.ts";
 import type { Clock, Runtime } from "../../core/runtime_interface.ts";
 import type { Node } from "../../node/node.ts";
-import type { AuxiliaryHooks } from "../../parts/site/site_lease.ts";
 import { findDatabase } from "../../state/data_directory.ts";
 import { proxyReportPath } from "../../state/proxy_report_file.ts";
 import { CommandLease, LEASE_TIMEOUT_MS, waitUntilCaughtUp } from "./once.ts";
 import { pauseError, SiteMaintenance } from "../../host/maintenance.ts";
 import { getReachedSequence } from "../../state/status.ts";
+import type { AuxiliaryHooks } from "../../host/site_interface.ts";
 
 /** A node is unhealthy if it has not applied what the stream held this long ago. */
 const MAX_LAG_MS = 10_000;
@@ -48,24 +48,24 @@ export async function openChannel(
       lease: node.writeLease,
       acquireNamedLock: (name, signal) => acquireNamedLock(started, name, runtime, signal),
       findHealthProblem: createSiteHealthCheck(started, clock),
-      isPauseOverdue: () => started.site?.pause.isOverdue === true,
+      isPauseOverdue: () => started.host?.pause.isOverdue === true,
       hasNewFiles: (question) =>
-        started.site?.runningAuxiliaries.find(({ hooks }) => hooks)?.hooks?.hasNewFiles?.(question),
+        started.host?.runningAuxiliaries.find(({ hooks }) => hooks)?.hooks?.hasNewFiles?.(question),
       onProxyReport: (report) => {
-        if (started.site !== undefined) started.site.proxyReport = report;
+        if (started.host !== undefined) started.host.proxyReport = report;
         observer.record(report);
       },
       changeRoutes: (changes) => observer.changeRoutes(changes),
       listContestedRows: () => {
-        const others = started.site?.runningAuxiliaries.filter(({ kind }) => kind === "application") ?? [];
+        const others = started.host?.runningAuxiliaries.filter(({ kind }) => kind === "application") ?? [];
         const counts = [started, ...others].flatMap(({ node }) => [...node.contestedRows]);
         return [...Map.groupBy(counts, ([table]) => table)]
           .map(([table, all]) => ({ table, rows: all.reduce((sum, [, rows]) => sum + rows, 0) }));
       },
       reload,
       createMaintenance: () => {
-        if (!started.site?.hasJoined) throw pauseError("this node has not reached its broker. See `marmot status`");
-        return new SiteMaintenance(started.broker()!, started.site, runtime);
+        if (!started.host?.hasJoined) throw pauseError("this node has not reached its broker. See `marmot status`");
+        return new SiteMaintenance(started.broker()!, started.host, runtime);
       },
       onClose: () => closed.abort(),
     };
@@ -78,16 +78,16 @@ export async function openChannel(
   }
 }
 
-function createSiteHealthCheck({ node: main, site }: StartedNode, clock: Clock): () => string | undefined {
+function createSiteHealthCheck({ node: main, host }: StartedNode, clock: Clock): () => string | undefined {
   const checks = new Map<Node, () => string | undefined>();
   const check = ({ node, hooks }: { node: Node; hooks?: AuxiliaryHooks | undefined }) => {
     if (!checks.has(node)) checks.set(node, createHealthCheck(node, hooks, clock));
     return checks.get(node)!();
   };
   return () =>
-    site?.lacksDatabase || site?.findDiversion() !== undefined
+    host?.lacksDatabase || host?.findDiversion() !== undefined
       ? "this node lacks a part of the site; `marmot status` shows why"
-      : [{ node: main }, ...site?.runningAuxiliaries ?? []].map(check).find(Boolean);
+      : [{ node: main }, ...host?.runningAuxiliaries ?? []].map(check).find(Boolean);
 }
 
 /** An unreachable broker is no problem here, because a lost quorum would otherwise remove every reader. */

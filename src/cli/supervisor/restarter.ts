@@ -3,8 +3,8 @@ import { setTimeout } from "node:timers";
 import { sleepUnlessAborted, untilAborted } from "../../core/async.ts";
 import { EXIT, MarmotError } from "../../core/errors.ts";
 import type { Clock, Runtime } from "../../core/runtime_interface.ts";
-import type { Proxy } from "../../parts/proxy/thread.ts";
 import type { Application } from "./application.ts";
+import type { Proxy } from "../../app/parts.ts";
 
 const MIN_BACKOFF_MS = 100;
 /** An application that has run for this long is restarted with the shortest delay again. */

@@ -17,16 +17,14 @@ import { summarizeFindings } from "../commands/status.ts";
 import type { Application } from "./application.ts";
 import { type StartedNode, startFromConfig, type StartRequest } from "../../app/start.ts";
 import { logFrequentConnections } from "../../doctor/connection_check.ts";
-import { watchForStrayWrites } from "../../parts/site/stray_writes.ts";
 import { resolveHttpOptions } from "../../app/resolve_config.ts";
 import type { ChannelServer } from "../../channel/server.ts";
-import type { Proxy } from "../../parts/proxy/thread.ts";
 import { runWhileHeld } from "./lock.ts";
 import { openChannel } from "./channel.ts";
-import { startConfiguredProxy } from "../../parts/proxy/part.ts";
 import { checkRelease, reloadError, Restarter } from "./restarter.ts";
 import { isLocked, type LocalNode, type Replicator, Standby, startOrStandBy } from "./standby.ts";
 import { CommandLease, lacksMigration, waitUntilCaughtUp } from "./once.ts";
+import { loadProxy, loadSite, type Proxy } from "../../app/parts.ts";
 
 /**
  * How long to wait for the final changes to be published after a signal. `docker stop` kills the process after ten
@@ -96,8 +94,8 @@ export async function runNode(options: RunOptions): Promise<number> {
     services.channel = await openChannel(started, runtime, !isFirstStart, () => reload(services, options, started));
     await followMaintenance(started, services, options, runtime);
     if (options.isSite || given.config.proxy !== undefined) {
-      await watchForStrayWrites(started, given.config.files, runtime, stop);
-      const others = started.site?.auxiliaries.filter(({ kind }) => kind === "application") ?? [];
+      await (await loadSite()).watchForStrayWrites(started, given.config.files, runtime, stop);
+      const others = started.host?.auxiliaries.filter(({ kind }) => kind === "application") ?? [];
       void logFrequentConnections([started.node, ...others].map(({ dbPath }) => dbPath), runtime, stop);
     }
     const drainMs = application === undefined ? BRIEF_DRAIN_MS : options.drainMs;
@@ -106,7 +104,8 @@ export async function runNode(options: RunOptions): Promise<number> {
   let started: LocalNode | Standby | undefined;
   try {
     started = application === undefined ? await start(stop) : await startOrStandBy(dbPath, start, runtime, stop);
-    if (!options.once) {
+    if (!options.once && given.config.proxy !== undefined) {
+      const { startConfiguredProxy } = await loadProxy();
       const isStandby = options.exclusive;
       services.proxy = await startConfiguredProxy(given.config, dbPath, { isStandby, waitsForAddress }, log);
     }
@@ -114,7 +113,7 @@ export async function runNode(options: RunOptions): Promise<number> {
     const code = started instanceof Standby
       ? await runOnStandby(started, http, services, options, runtime)
       : await runUntilStopped(started, services, options, runtime);
-    return code === EXIT.ok && started.site?.hasFailedToLeave ? EXIT.failure : code;
+    return code === EXIT.ok && started.host?.hasFailedToLeave ? EXIT.failure : code;
   } catch (error) {
     if (stop.aborted && started === undefined) return EXIT.ok;
     if (!(started instanceof Standby)) await started?.node.stop();
@@ -129,9 +128,9 @@ export async function runNode(options: RunOptions): Promise<number> {
 async function reload(
   { restarter }: Services,
   { application, restart }: RunOptions,
-  { site }: StartedNode,
+  { host }: StartedNode,
 ): Promise<boolean> {
-  if (site?.pause.isPaused) throw reloadError("the site is paused for maintenance, and restarts it afterwards");
+  if (host?.pause.isPaused) throw reloadError("the site is paused for maintenance, and restarts it afterwards");
   if (restarter !== undefined) return await restarter.reload();
   if (application === undefined) throw reloadError("this node was started without a command");
   throw reloadError(restart ? "the node is still starting. Try again" : "the node was started without --restart");
@@ -139,16 +138,16 @@ async function reload(
 
 /** Lets a maintenance stop the services, and keeps the application from starting in the middle of one. */
 async function followMaintenance(
-  { site }: StartedNode,
+  { host }: StartedNode,
   services: Services,
   { application, exclusive, once, restart }: RunOptions,
   { clock, log }: Runtime,
 ): Promise<void> {
   // An exclusive application is stopped through the channel, because it must also release the lease.
   const supervised = exclusive || once ? undefined : application;
-  if (site?.hasJoined) {
+  if (host?.hasJoined) {
     await pollUntil(
-      () => site.pause.isKnown,
+      () => host.pause.isKnown,
       MAINTENANCE_POLL_MS,
       clock,
       new AbortController().signal,
@@ -157,10 +156,10 @@ async function followMaintenance(
   }
   /** Set if the release is to be checked. An application that was down may be one that its operator starts later. */
   let check: AbortController | undefined;
-  await site?.pause.attach({
+  await host?.pause.attach({
     async pause() {
       check?.abort();
-      const isExpected = supervised !== undefined || (!exclusive && site.proxyReport?.application === "up");
+      const isExpected = supervised !== undefined || (!exclusive && host.proxyReport?.application === "up");
       check = isExpected && services.proxy !== undefined ? new AbortController() : undefined;
       if (check !== undefined) await services.proxy!.call("beginReload");
       await services.proxy?.call("holdForMaintenance");
@@ -171,7 +170,7 @@ async function followMaintenance(
       services.channel?.resume();
       supervised?.resume();
       if (check === undefined) return undefined;
-      const signal = AbortSignal.any([check.signal, site.pause.signal]);
+      const signal = AbortSignal.any([check.signal, host.pause.signal]);
       const reason = await checkRelease(services.proxy!, clock, signal);
       if (signal.aborted) return "was stopped again before it had been checked";
       if (reason !== undefined) log.error("the application fails after the maintenance", { reason });
@@ -188,12 +187,12 @@ async function stopServing({ proxy, channel }: Services, isExclusive: boolean, d
 
 /** During a rolling deploy, the next process has requests running under this node's lease. They finish first. */
 function closeChannelOnStop(
-  { node, site }: StartedNode,
+  { node, host }: StartedNode,
   channel: ChannelServer | undefined,
   drainMs: number,
 ): Replicator {
   const stop = async () => {
-    if (site !== undefined) site.hasSuccessor = channel?.hasSuccessor === true;
+    if (host !== undefined) host.hasSuccessor = channel?.hasSuccessor === true;
     await channel?.close(AbortSignal.timeout(drainMs));
     await node.stop();
   };

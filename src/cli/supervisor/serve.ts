@@ -5,13 +5,13 @@ import type { Flags } from "../../config/load.ts";
 import type { Config } from "../../config/options.ts";
 import { withServeDefaults } from "../../config/serve_defaults.ts";
 import { EXIT, MarmotError } from "../../core/errors.ts";
-import { LEAVE_MS } from "../../parts/proxy/settings.ts";
 import { toPermissionError } from "../../runtime/permissions.ts";
 import { createStopSignal, ENVIRONMENT } from "../commands/context.ts";
 import { ignoreControlSignals } from "./control_signals.ts";
 import { createCommandLog, type Report } from "../commands/output.ts";
 import { Application } from "./application.ts";
-import { BACKUP_STOP_TIMEOUT_MS, DEPARTURE_TIMEOUT_MS } from "../../core/defaults.ts";
+import { BACKUP_STOP_TIMEOUT_MS, DEPARTURE_TIMEOUT_MS, LEAVE_MS } from "../../core/defaults.ts";
+import { loadBackup, loadProxy, loadSite, loadUploads } from "../../app/parts.ts";
 
 interface RunRequest {
   /** The site's databases after the main one. */
@@ -40,6 +40,13 @@ function completeRequest(request: RunRequest, config: Config): Required<RunReque
   return { program, once, exclusive, restart, databases };
 }
 
+/** A joining node or a standby may need its parts only much later, when an upgrade has replaced the package. */
+async function preloadParts({ files, proxy, store }: Config): Promise<void> {
+  if (files.length > 0) await loadUploads();
+  if (proxy !== undefined) await loadProxy();
+  if (store !== undefined) await loadBackup();
+}
+
 /** Runs a node and, if configured, its HTTP server and application. All output goes to the log. */
 export async function run(
   flags: Flags,
@@ -66,9 +73,11 @@ export async function run(
   const stop = application?.stop ?? createStopSignal(log, backupMs + departureMs + (hasProxy ? drainMs + LEAVE_MS : 0));
   const isNew = !given.config.create && !existsSync(dbPath);
   const { runNode } = await import("./run.ts");
-  const auxiliaries = (await import("../../parts/site/auxiliary.ts")).listAuxiliaries(dbPath, databases);
-  const { formatJoinCommand } = await import("../../parts/site/join_command.ts");
-  const isSite = command === "serve" || auxiliaries.length > 0 || given.config.files.length > 0;
+  const isSite = command === "serve" || databases.length > 0 || given.config.files.length > 0;
+  const site = isSite || hasProxy ? await loadSite() : undefined;
+  await preloadParts(given.config);
+  (await import("../../host/requirements.ts")).requireMainDatabase(dbPath);
+  const auxiliaries = site?.listAuxiliaries(dbPath, databases) ?? [];
   if (command === "serve" && !hasProxy && !once && !exclusive && !given.config.readOnly) {
     log.warn(
       "without --proxy, no write is protected: writes on two nodes can conflict, and a lost machine loses its last ones",
@@ -81,9 +90,7 @@ export async function run(
     dbPath,
     auxiliaries,
     isSite,
-    joinCommand: isSite || hasProxy
-      ? formatJoinCommand({ command, databases, exclusive, restart, program }, flags, given)
-      : undefined,
+    joinCommand: site?.formatJoinCommand({ command, databases, exclusive, restart, program }, flags, given),
     log,
     stop,
     application,

@@ -96,8 +96,8 @@ export class Standby implements Replicator {
   }
 
   /** Undefined until this process has taken over. */
-  get site(): LocalNode["site"] {
-    return this.started?.site;
+  get host(): LocalNode["host"] {
+    return this.started?.host;
   }
 
   status(): Pick<NodeStatus, "shards"> {

@@ -2,14 +2,7 @@
 import { runArchiver } from "./archive/archiver.ts";
 import { extendCoverage } from "./restore/archive_coverage.ts";
 import { openBlockBackup } from "./snapshot/block_backup.ts";
-import {
-  type Coverage,
-  requestSnapshot,
-  runSnapshotScheduler,
-  SNAPSHOT_KEY,
-  type SnapshotContext,
-  type SnapshotPlan,
-} from "../../snapshot/scheduler.ts";
+import { type Coverage, requestSnapshot, SNAPSHOT_KEY, type SnapshotPlan } from "../../snapshot/scheduler.ts";
 import { SiteMarker } from "./snapshot/site_mark.ts";
 import { TableMonitor } from "./snapshot/table_monitor.ts";
 import { FencedStore } from "./stores/fenced.ts";
@@ -20,14 +13,15 @@ import type { Broker } from "../../core/broker_interface.ts";
 import { BACKUP_STOP_TIMEOUT_MS } from "../../core/defaults.ts";
 import { errorMessage } from "../../core/errors.ts";
 import { supportsKeys } from "../../core/registry_client.ts";
-import { Notifier, runTask, type WakeSource } from "../../core/task_runner.ts";
+import { Notifier, runTask } from "../../core/task_runner.ts";
 import { readBackupFile } from "../../state/backup_file.ts";
-import { formatLeaseHolder, type NodePlace } from "../../state/data_directory.ts";
+import { formatLeaseHolder } from "../../state/data_directory.ts";
 import { resolveDatabasePaths } from "../../state/database_paths.ts";
 import { readReplacedBroker } from "../../state/takeover_files.ts";
 import { readPreviousEnd } from "../../node/stream_recovery.ts";
-import type { SiteLayout } from "../../state/site_file.ts";
 import { pollUntil, retryBroker } from "../../core/retry.ts";
+import { runSnapshotScheduler } from "./snapshot/backup_scheduler.ts";
+import type { BackupContext } from "../../node/background_tasks.ts";
 
 const POLL_INTERVAL_MS = 100;
 const STREAM_CHECK_INTERVAL_MS = 1_000;
@@ -41,12 +35,8 @@ const UNFINISHED_MESSAGE = "stopping although the backup may lack the latest cha
   "node with --store has reached both the store and a broker again. If either is gone for good, see " +
   "docs/operate/recover.md";
 
-interface BackupContext extends Pick<SnapshotContext, "dbPath" | "runtime" | "problems" | "signal" | "status"> {
-  readonly place: NodePlace;
-  readonly site: SiteLayout;
-  readonly activity: WakeSource;
-  /** Resolves once the changes committed so far have been read back from the stream. */
-  settled(): Promise<void>;
+export function createBackup(plan: SnapshotPlan, broker: Broker, node: BackupContext): BackupTasks {
+  return new BackupTasks(plan, broker, node);
 }
 
 export class BackupTasks {

@@ -4,10 +4,10 @@ import { basename } from "node:path";
 import { describeUnarchived } from "./restore/completeness.ts";
 import { latestBackup } from "./restore/latest_backup.ts";
 import { replayArchive } from "./restore/replay.ts";
-import { downloadSnapshot, restoreToFile } from "./restore/restore.ts";
+import { restoreToFile } from "./restore/restore.ts";
 import { type DatabaseRecovery, findSiteRecovery } from "./restore/site_recovery.ts";
 import { type Manifest, readManifests, SnapshotDamagedError } from "../../snapshot/manifest.ts";
-import { giveOwnPartition, isEmptyFile } from "../../snapshot/transfer/clone_from_cluster.ts";
+import { giveOwnPartition } from "../../snapshot/transfer/clone_from_cluster.ts";
 import { installDatabase } from "../../snapshot/transfer/install_database.ts";
 import { readRegistryClusterId } from "../../cluster/membership.ts";
 import { ClusterNotFormedError, errorMessage, EXIT, MarmotError } from "../../core/errors.ts";
@@ -15,7 +15,13 @@ import type { Runtime } from "../../core/runtime_interface.ts";
 import type { Store } from "../../core/store_interface.ts";
 import { retry, type RetryPolicy } from "../../core/retry.ts";
 import type { NodeOptions } from "../../node/options.ts";
-import { createDataDirectory, type NodePlace, removeDatabase, tryLockNode } from "../../state/data_directory.ts";
+import {
+  createDataDirectory,
+  isEmptyFile,
+  type NodePlace,
+  removeDatabase,
+  tryLockNode,
+} from "../../state/data_directory.ts";
 import type { SiteDatabase } from "../../state/site_file.ts";
 import { resolveDatabasePaths } from "../../state/database_paths.ts";
 import { downloadBlocks } from "./restore/block_restore.ts";
@@ -26,6 +32,7 @@ import { formatCommand, quoteShellWord } from "../../core/format.ts";
 import type { StartDecision } from "../../state/start_decision.ts";
 import { collectAndDecide, observeDisk } from "../../state/start_facts.ts";
 import { markStarting } from "../../state/startup.ts";
+import { downloadSnapshot } from "../../snapshot/download.ts";
 
 const FETCHED_SUFFIX = ".marmot-fetched";
 const LOCK_TIMEOUT_MS = 500;

@@ -3,21 +3,20 @@ import type { Config } from "../../config/options.ts";
 import { parseTargetUrl } from "../../config/proxy_options.ts";
 import { parseHostPort } from "../../config/value_parsers.ts";
 import type { Log } from "../../core/runtime_interface.ts";
-import type { Proxy, ProxyStart } from "./thread.ts";
+import { type Proxy, type ProxyStart, startProxy } from "./thread.ts";
 import { getProcessSignalMemory } from "../../runtime/event_signal.ts";
 import { findDatabase } from "../../state/data_directory.ts";
 
-/** Returns undefined without --proxy. @throws MarmotError (usage) if it cannot listen on the address */
+/** @throws MarmotError (usage) if it cannot listen on the address */
 export async function startConfiguredProxy(
   config: Config,
   path: string,
   start: Omit<ProxyStart, "settings">,
   log: Log,
-): Promise<Proxy | undefined> {
-  if (config.proxy === undefined) return undefined;
+): Promise<Proxy> {
   const { dbPath, folder } = findDatabase(path, false);
   const settings = {
-    listen: parseHostPort(config.proxy)!,
+    listen: parseHostPort(config.proxy!)!,
     target: parseTargetUrl(config.proxyTarget!)!,
     writeRules: config.proxyWrite,
     readRules: config.proxyRead,
@@ -31,5 +30,5 @@ export async function startConfiguredProxy(
     folder,
     fileEvents: getProcessSignalMemory(),
   };
-  return await (await import("./thread.ts")).startProxy({ ...start, settings }, log);
+  return await startProxy({ ...start, settings }, log);
 }

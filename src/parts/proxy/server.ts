@@ -27,9 +27,10 @@ import { PAGE_PROBLEM, PageHealth } from "./page_health.ts";
 import { Reads, RESYNC_PROBLEM } from "./reads.ts";
 import { RecentFailures } from "./recent_failures.ts";
 import { ResponseTimes } from "./response_times.ts";
-import { LEAVE_MS, type ProxySettings } from "./settings.ts";
+import type { ProxySettings } from "./settings.ts";
 import { StandbyRequests } from "./standby.ts";
 import { acquire, LeaseMovedError, OPTIONAL_WAIT_MS, runWrite } from "./writes.ts";
+import { LEAVE_MS } from "../../core/defaults.ts";
 
 /** This health check passes on every node that can hold or forward a request. */
 const FALLBACK_PATH = `${HEALTH_PATH}?fallback`;

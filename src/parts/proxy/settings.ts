@@ -1,9 +1,6 @@
 /** Defines the proxy's settings. They are plain data, because they are passed to its thread. */
 import type { HostPort } from "../../config/value_parsers.ts";
 
-/** A load balancer that checks every second notices within this time that the health check fails. */
-export const LEAVE_MS = 3_000;
-
 export interface ProxySettings {
   readonly listen: HostPort;
   /** The application's address. */

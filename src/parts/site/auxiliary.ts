@@ -2,44 +2,31 @@
 import { existsSync } from "node:fs";
 import { basename } from "node:path";
 import { openAuxiliaryStore } from "../backup/stores/auxiliary_store.ts";
-import { cloneMember, isEmptyFile } from "../../snapshot/transfer/clone_from_cluster.ts";
+import { cloneMember } from "../../snapshot/transfer/clone_from_cluster.ts";
 import { listPeerNames } from "../../cluster/node_directory.ts";
 import { EXIT, MarmotError } from "../../core/errors.ts";
 import { formatCommand } from "../../core/format.ts";
 import type { Log } from "../../core/runtime_interface.ts";
-import { type NodeHost, type NodeOptions, type RunningNode, startNode } from "../../node/node.ts";
-import type { AuxiliaryHooks } from "./site_lease.ts";
-import { hasInternalTables } from "../../sqlite/catalog/internal_tables.ts";
+import { type NodeHost, type RunningNode, startNode } from "../../node/node.ts";
 import { IdSequences } from "../../sqlite/metadata/id_partitions.ts";
 import {
   findDatabase,
   formatLeaseHolder,
+  hasFile,
+  isReplicated,
   removeDatabase,
   requireSqlite,
   withDatabase,
 } from "../../state/data_directory.ts";
-import { readSite, type SiteDatabase, siteFilePath } from "../../state/site_file.ts";
+import { siteFilePath } from "../../state/site_file.ts";
 import { hasJoinInfo, resolveDatabasePaths } from "../../state/database_paths.ts";
 import { recoverLink } from "../../host/database_links.ts";
 import { restoreOnStart } from "../backup/restore_on_start.ts";
+import type { Auxiliary, AuxiliaryOptions } from "../../host/site_interface.ts";
 
 const MAX_DATABASES = 16;
 /** Escaped, a name must still fit a folder's name in the store. */
 const MAX_NAME_BYTES = 80;
-
-export interface Auxiliary extends SiteDatabase {
-  /** The path as the user has given it, which may be a symbolic link. */
-  readonly givenPath?: string | undefined;
-  readonly overrides?: Partial<NodeOptions> & { readonly patternRole?: undefined };
-  /** The names of the directories whose files it holds. */
-  readonly directories?: readonly string[];
-  /** Creates the file if neither the cluster nor the backup has it. By default, the application creates it. */
-  create?(): void;
-  /** Called once the auxiliary's node has started. */
-  attach?(node: RunningNode, signal: AbortSignal): Promise<AuxiliaryHooks>;
-}
-
-export type AuxiliaryOptions = NodeOptions & { readonly startOver?: boolean; readonly signal: AbortSignal };
 
 /**
  * Returns the auxiliaries for the databases that follow the main one on the command line.
@@ -48,11 +35,7 @@ export type AuxiliaryOptions = NodeOptions & { readonly startOver?: boolean; rea
 export function listAuxiliaries(main: string, paths: readonly string[]): Auxiliary[] {
   const reject = (subject: string, reason: string) =>
     new MarmotError(`Cannot replicate ${subject}: ${reason}.`, EXIT.usage);
-  for (const path of [main, ...paths]) recoverLink(path);
-  const site = readSite(main);
-  if (site.named !== undefined && hasFile(main) && isReplicated(main)) {
-    throw reject(`${main} as the main database`, `it belongs to the site of ${site.main}. List that database first`);
-  }
+  for (const path of paths) recoverLink(path);
   if (paths.length >= MAX_DATABASES) {
     throw reject(
       `${paths.length + 1} databases`,
@@ -91,17 +74,9 @@ function requireUnclaimedDatabase(dbPath: string): void {
   );
 }
 
-export function hasFile(dbPath: string): boolean {
-  return existsSync(dbPath) && !isEmptyFile(dbPath);
-}
-
 /** True if the database has been an auxiliary on this node, even if its file is now missing. */
 export function wasAuxiliary(dbPath: string): boolean {
   return existsSync(siteFilePath(dbPath));
-}
-
-export function isReplicated(dbPath: string): boolean {
-  return withDatabase(dbPath, { readOnly: true }, hasInternalTables);
 }
 
 export function hasIdPartition(dbPath: string): boolean {

@@ -13,46 +13,20 @@ import { readIdMode } from "../../cluster/initial_ids.ts";
 import { untilAborted } from "../../core/async.ts";
 import type { Broker } from "../../core/broker_interface.ts";
 import { BrokerUnreachableError, EXIT, MarmotError } from "../../core/errors.ts";
-import type { ServedNode } from "../../http/served_site.ts";
 import { type NodeHost, type NodeOptions, type RunningNode, startNode } from "../../node/node.ts";
-import type { AuxiliaryHooks } from "./site_lease.ts";
 import { SCHEMA_SETTING_KEY } from "../../schema/cluster_schema.ts";
-import { type DatabaseKind, saveMain, type SiteLayout } from "../../state/site_file.ts";
+import { saveMain, type SiteLayout } from "../../state/site_file.ts";
 import { isFromOtherCluster, setDatabaseAside } from "../../host/previous_cluster.ts";
 import {
-  type Auxiliary,
-  type AuxiliaryOptions,
   buildAuxiliaryOptions,
-  hasFile,
   hasIdPartition,
-  isReplicated,
   startKnownAuxiliary,
   startNewAuxiliary,
   wasAuxiliary,
 } from "./auxiliary.ts";
-import type { SiteRequirements } from "../../host/requirements.ts";
-import type { SiteConnection } from "./connection.ts";
-
-export interface RunningAuxiliary extends ServedNode {
-  readonly kind: DatabaseKind;
-  readonly name: string;
-  readonly node: RunningNode;
-  readonly hooks: AuxiliaryHooks | undefined;
-}
-
-export interface AuxiliaryContext {
-  readonly main: RunningNode;
-  readonly layout: SiteLayout;
-  /** Their signal is aborted when the site stops. */
-  readonly options: AuxiliaryOptions;
-  readonly requirements: SiteRequirements;
-  /** True if the main database was missing at startup, so that it may be from another cluster than the auxiliaries. */
-  readonly isMainNew: boolean;
-  readonly connection: SiteConnection;
-  /** Returns true once the application may be running. */
-  hasStarted(): boolean;
-  onRunning(auxiliary: RunningAuxiliary): void;
-}
+import type { Auxiliary, AuxiliaryHooks, RunningAuxiliary, SiteHost } from "../../host/site_interface.ts";
+import { hasFile, isReplicated } from "../../state/data_directory.ts";
+import type { SiteLease } from "./site_lease.ts";
 
 type AuxiliaryState =
   | { readonly kind: "waiting" | "starting" }
@@ -71,7 +45,7 @@ export class AuxiliaryRunner {
   /** Resolves during `stop`, when the site's connection is no longer needed. */
   readonly hasSentAll: Promise<void> = this.lastMessage.promise;
 
-  constructor(readonly auxiliary: Auxiliary, private readonly site: AuxiliaryContext) {}
+  constructor(readonly auxiliary: Auxiliary, private readonly site: SiteHost, private readonly lease: SiteLease) {}
 
   get running(): RunningAuxiliary | undefined {
     return "running" in this.state ? this.state.running : undefined;
@@ -92,7 +66,10 @@ export class AuxiliaryRunner {
         this.state = { kind: "waiting" };
         throw error;
       }
-      this.site.onRunning(this.state.running);
+      const { node, hooks } = this.state.running;
+      node.problems.sharesBroker = true;
+      this.lease.add({ lease: node.writeLease, hooks });
+      void node.failed.then(this.site.fail);
     });
   }
 
@@ -100,7 +77,7 @@ export class AuxiliaryRunner {
   register(isRequired: boolean): Promise<void> {
     return this.enqueue(async () => {
       const { state, auxiliary: { name, directories = [] }, site: { options, requirements } } = this;
-      const { broker } = this.site.connection;
+      const broker = this.site.broker();
       if (state.kind !== "running" || broker === undefined) return;
       await requirements.refresh(broker.registry);
       if (!requirements.includes(this.auxiliary)) requirements.requireNoneUnlisted();
@@ -139,12 +116,16 @@ export class AuxiliaryRunner {
     return this.lastStep = this.lastStep.then(step, step);
   }
 
+  private get layout(): SiteLayout {
+    return { ...this.site.layout, main: this.site.main.dbPath, named: this.auxiliary };
+  }
+
   private get host(): NodeHost {
     const beforeDisconnect = () => {
       // A node also stops after a failed start, which is tried again.
       if (this.isStopping) this.lastMessage.resolve();
     };
-    return { site: this.site.layout, beforeDisconnect };
+    return { site: this.layout, beforeDisconnect };
   }
 
   private canStart(): boolean {
@@ -161,7 +142,7 @@ export class AuxiliaryRunner {
     if ((await readNodeReports(broker.registry)).every(({ id }) => id === main.id)) return;
     await storeFirstSnapshot(
       await openAuxiliaryBroker(broker, auxiliary.name),
-      { ...buildAuxiliaryOptions(options, auxiliary), site: this.site.layout },
+      { ...buildAuxiliaryOptions(options, auxiliary), site: this.layout },
     );
   }
 
@@ -199,7 +180,7 @@ export class AuxiliaryRunner {
     const idBlock = hasIdPartition(dbPath) ? undefined : site.options.idBlock;
     const build = (more: Partial<NodeOptions> = {}) =>
       buildAuxiliaryOptions({ ...site.options, idBlock, ...more, connect, signal }, auxiliary);
-    const { broker } = site.connection;
+    const broker = site.broker();
     if (broker === undefined) return await startNode(build(), host);
     const isOld = hasFile(dbPath) && wasAuxiliary(dbPath) && isReplicated(dbPath);
     if (isOld) {
@@ -248,6 +229,10 @@ export class AuxiliaryRunner {
   private readonly connect: NodeOptions["connect"] = async (place, signal) => {
     // The first report and the first snapshot already name the site.
     if (existsSync(place.folder) && existsSync(place.dbPath)) saveMain(place.dbPath, this.site.main.dbPath);
-    return await this.site.connection.open(this.auxiliary.name, signal);
+    const shared = this.site.broker();
+    if (shared === undefined) throw new BrokerUnreachableError("The site's main database is not connected yet.");
+    const broker = await untilAborted(openAuxiliaryBroker(shared, this.auxiliary.name), signal);
+    // The connection belongs to the main node.
+    return { ...broker, close: () => Promise.resolve() };
   };
 }

@@ -5,17 +5,12 @@
 import { basename, win32 } from "node:path";
 import { readNodeReports } from "../../cluster/node_directory.ts";
 import type { Broker, Registry } from "../../core/broker_interface.ts";
-import { errorMessage, EXIT, MarmotError } from "../../core/errors.ts";
-import { textKey } from "../../core/registry_client.ts";
-import { retryBroker } from "../../core/retry.ts";
-import type { Runtime } from "../../core/runtime_interface.ts";
+import { EXIT, MarmotError } from "../../core/errors.ts";
 import { readStatusFile } from "../../state/status.ts";
 import type { NodeOptions } from "../../node/node.ts";
 import { resolveDatabasePaths } from "../../state/database_paths.ts";
-import { hasFile, isReplicated } from "./auxiliary.ts";
-
-/** The name of a symbolic link through which a node opens the main database. The node directory has only real paths. */
-const LINK_KEY = textKey("main-link");
+import { hasFile, isReplicated } from "../../state/data_directory.ts";
+import { LINK_KEY } from "../../host/database_links.ts";
 
 export class WrongMainNameError extends MarmotError {
   constructor(given: string, readonly expected: string) {
@@ -24,20 +19,6 @@ export class WrongMainNameError extends MarmotError {
         "first, in the same directory. An application that needs another name can use a symbolic link.",
       EXIT.refused,
     );
-  }
-}
-
-export async function recordLinkName(
-  registry: Registry,
-  path: string,
-  { clock, log }: Runtime,
-  signal: AbortSignal,
-): Promise<void> {
-  try {
-    if (basename(path) === basename(resolveDatabasePaths(path).dbPath)) return;
-    await retryBroker(() => LINK_KEY.set(registry, basename(path)), clock, signal);
-  } catch (error) {
-    if (!signal.aborted) log.warn("cannot record the database's name for new nodes", { reason: errorMessage(error) });
   }
 }
 

@@ -14,20 +14,7 @@ import {
   type ReadOptions,
   type WriteLease,
 } from "../../core/write_lease_interface.ts";
-import type { NewFilesQuestion } from "../../runtime/event_signal.ts";
-
-/** Keeps something outside a database, such as a directory, in step with it. */
-export interface AuxiliaryHooks {
-  /** Commits all earlier outside changes to the database. If the lease is lost, it undoes the remaining ones. */
-  beforeConfirm(lost?: AbortSignal): Promise<void>;
-  /** Makes the outside reflect the database. @param lost given before leased work, and then again to `beforeConfirm` */
-  afterCatchUp(lost?: AbortSignal, bodyBytes?: number): Promise<void>;
-  hasNewFiles?(question: NewFilesQuestion): Promise<boolean>;
-  /** True if `afterCatchUp` has nothing to do. */
-  isCaughtUp(): boolean;
-  /** Called before the database's node stops. */
-  stop(): Promise<void>;
-}
+import type { AuxiliaryHooks } from "../../host/site_interface.ts";
 
 export interface LeasedAuxiliary {
   readonly lease: WriteLease;

@@ -6,8 +6,9 @@ import type { ProblemCode } from "../../core/problems.ts";
 import type { Runtime } from "../../core/runtime_interface.ts";
 import { alignDelay } from "../../core/ticks.ts";
 import { UnlistedDatabases } from "./unlisted_databases.ts";
-import type { StartedNode } from "../../app/start.ts";
 import { UnusedDatabases } from "./unused_databases.ts";
+import type { Host } from "../../host/host.ts";
+import type { Node } from "../../node/node.ts";
 
 const SCAN_INTERVAL_MS = 5_000;
 /** A large directory is scanned less often, so that the average cost does not grow. */
@@ -21,13 +22,13 @@ const MIN_WRITE_REQUESTS = 20;
  * @param files the directories of `--files`
  */
 export async function watchForStrayWrites(
-  { node, site }: StartedNode,
+  { node, host }: { readonly node: Node; readonly host?: Host },
   files: readonly string[],
   runtime: Runtime,
   signal: AbortSignal,
 ): Promise<void> {
   const { clock, log } = runtime;
-  const auxiliaries = site?.auxiliaries.filter(({ kind }) => kind === "application") ?? [];
+  const auxiliaries = host?.auxiliaries.filter(({ kind }) => kind === "application") ?? [];
   const listed = [node, ...auxiliaries].map(({ dbPath }) => dbPath);
   const unlisted = new UnlistedDatabases(listed, [...listed, ...files].map((path) => dirname(resolve(path))));
   const unused = new UnusedDatabases(listed, runtime);
@@ -43,12 +44,12 @@ export async function watchForStrayWrites(
       "a database next to the site's is not replicated",
       describeFiles(await unlisted.scan()),
     );
-    report("duplicate_jobs", "jobs seem to run more than once", describeJobs(site?.proxyReport?.duplicateJobTables));
+    report("duplicate_jobs", "jobs seem to run more than once", describeJobs(host?.proxyReport?.duplicateJobTables));
     if (hasPublished) return;
-    const writes = site?.proxyReport?.successfulWrites ?? 0;
+    const writes = host?.proxyReport?.successfulWrites ?? 0;
     if (writes === 0) return;
     // Uploads do not count, because an application with a wrong database still stores them.
-    const others = site?.runningAuxiliaries.filter(({ kind }) => kind === "application").map(({ node }) => node) ?? [];
+    const others = host?.runningAuxiliaries.filter(({ kind }) => kind === "application").map(({ node }) => node) ?? [];
     hasPublished = [node, ...others].some((one) => one.status().rows?.some(({ out }) => out > 0));
     if (hasPublished) unused.close();
     else if (unused.countUnexplained(writes) < MIN_WRITE_REQUESTS) return;

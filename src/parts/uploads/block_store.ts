@@ -6,6 +6,7 @@ import { readdir, readFile, rm } from "node:fs/promises";
 import { dirname, join } from "node:path";
 import { errorCode } from "../../core/errors.ts";
 import { createDirectoryDurably, writeFileAtomicAsync } from "../../runtime/atomic_file.ts";
+import { blocksPath } from "../../state/site_file.ts";
 
 /** Only a file's last block is shorter. */
 export const BLOCK_BYTES: number = 2 ** 20;
@@ -25,7 +26,7 @@ export class BlockStore {
 
   /** @param filesPath the database whose rows name the blocks */
   constructor(filesPath: string) {
-    this.folder = join(dirname(filesPath), "blocks");
+    this.folder = blocksPath(filesPath);
   }
 
   has(digest: string): boolean {
@@ -66,12 +67,6 @@ export class BlockStore {
       await rm(temporary, { force: true });
       throw error;
     }
-  }
-
-  /** Returns when a block was last added or removed, in milliseconds since the epoch, or 0 if there has been none. */
-  readLastChange(): number {
-    const readTime = (group: string) => statSync(join(this.folder, group), { throwIfNoEntry: false })?.mtimeMs ?? 0;
-    return Math.floor(Math.max(...[..."0123456789abcdef"].map(readTime)));
   }
 
   /** Yields the path of every block, and of the temporary files that a crash has left. */

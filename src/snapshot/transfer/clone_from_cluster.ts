@@ -1,5 +1,5 @@
 /** Creates a new node's database from a snapshot downloaded through the broker. */
-import { existsSync, statSync } from "node:fs";
+import { existsSync } from "node:fs";
 import { resolve } from "node:path";
 import type { Broker } from "../../core/broker_interface.ts";
 import {
@@ -30,12 +30,7 @@ import type { Store } from "../../core/store_interface.ts";
 import { DonorLostError, receiveStaged } from "./staged_snapshots.ts";
 import { findCachedSnapshot } from "../broker_cache.ts";
 import { installDatabase } from "./install_database.ts";
-import { downloadSnapshot, restoreTempPath } from "../../parts/backup/restore/restore.ts";
-
-/** Returns whether the file exists and is empty, as SQLite leaves a new database before the first write. */
-export function isEmptyFile(path: string): boolean {
-  return statSync(path, { throwIfNoEntry: false })?.size === 0;
-}
+import { downloadSnapshot, restoreTempPath } from "../download.ts";
 
 /**
  * Requests a snapshot from the cluster, downloads it and installs it at `path`.

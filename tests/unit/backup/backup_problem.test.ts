@@ -4,7 +4,6 @@ import { mkdirSync } from "node:fs";
 import { test } from "node:test";
 import { runArchiver } from "../../../src/parts/backup/archive/archiver.ts";
 import { BROKER_GRACE_MS } from "../../../src/parts/backup/snapshot/backup_problem.ts";
-import { runSnapshotScheduler } from "../../../src/snapshot/scheduler.ts";
 import { TableMonitor } from "../../../src/parts/backup/snapshot/table_monitor.ts";
 import { FencedStore } from "../../../src/parts/backup/stores/fenced.ts";
 import { recordWriter } from "../../../src/parts/backup/stores/writer_record.ts";
@@ -15,6 +14,7 @@ import { systemRuntime } from "../../../src/runtime/system_runtime.ts";
 import { ArchiveWorld, CLUSTER, SIGNAL } from "../../harness/archive_world.ts";
 import { createProblems } from "../../harness/recording_log.ts";
 import { tempFolder } from "../../harness/tmp.ts";
+import { runSnapshotScheduler } from "../../../src/parts/backup/snapshot/backup_scheduler.ts";
 
 type Task = "archiver" | "scheduler" | "monitor";
 type Fault = "registry" | "streams" | "store" | undefined;

@@ -2,7 +2,7 @@
 import assert from "node:assert/strict";
 import { copyFileSync, existsSync, mkdirSync, rmSync, statSync, writeFileSync } from "node:fs";
 import { test } from "node:test";
-import { installRestored, restoreTempPath, restoreToFile } from "../../../src/parts/backup/restore/restore.ts";
+import { installRestored, restoreToFile } from "../../../src/parts/backup/restore/restore.ts";
 import { createSnapshot } from "../../../src/snapshot/create.ts";
 import { FilesystemStore } from "../../../src/snapshot/filesystem_store.ts";
 import { systemRuntime } from "../../../src/runtime/system_runtime.ts";
@@ -11,6 +11,7 @@ import { memoryCluster } from "../../harness/memory_cluster.ts";
 import { createRecordingLog } from "../../harness/recording_log.ts";
 import { LimitedDisk } from "../../harness/disk.ts";
 import { tempFolder } from "../../harness/tmp.ts";
+import { restoreTempPath } from "../../../src/snapshot/download.ts";
 
 test("a restore keeps the file in place, and ignores the WALs of a damaged database and a killed attempt", async () => {
   await using cluster = await memoryCluster();

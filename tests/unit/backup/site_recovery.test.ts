@@ -2,10 +2,10 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { Archive } from "../../../src/parts/backup/archive/archive.ts";
-import { MAIN_NAME, type SiteMark } from "../../../src/parts/backup/snapshot/site_mark.ts";
+import { MAIN_NAME } from "../../../src/parts/backup/snapshot/site_mark.ts";
 import { finalSequences, type RecoveryTarget } from "../../../src/parts/backup/restore/recovery_points.ts";
 import { findSiteRecovery } from "../../../src/parts/backup/restore/site_recovery.ts";
-import { removeSnapshot, writeManifest } from "../../../src/snapshot/manifest.ts";
+import { removeSnapshot, type SiteMark, writeManifest } from "../../../src/snapshot/manifest.ts";
 import { FilesystemStore } from "../../../src/snapshot/filesystem_store.ts";
 import { openAuxiliaryStore } from "../../../src/parts/backup/stores/auxiliary_store.ts";
 import type { Store } from "../../../src/core/store_interface.ts";

@@ -6,11 +6,12 @@ import { DatabaseSync } from "node:sqlite";
 import { test } from "node:test";
 import { findStaleTables } from "../../../src/parts/backup/restore/completeness.ts";
 import { selectRetained } from "../../../src/snapshot/retention.ts";
-import { requestSnapshot, SNAPSHOT_KEY, SnapshotScheduler } from "../../../src/snapshot/scheduler.ts";
+import { requestSnapshot, SNAPSHOT_KEY } from "../../../src/snapshot/scheduler.ts";
 import { TableMonitor } from "../../../src/parts/backup/snapshot/table_monitor.ts";
 import { Notifier } from "../../../src/core/task_runner.ts";
 import { HourlyBackup } from "../../harness/hourly_backup.ts";
 import { memoryCluster } from "../../harness/memory_cluster.ts";
+import { BackupScheduler } from "../../../src/parts/backup/snapshot/backup_scheduler.ts";
 
 const SCHEMA = `CREATE TABLE note(id INTEGER PRIMARY KEY, body);
   INSERT INTO note VALUES (1, 0), (2, randomblob(100000));
@@ -80,7 +81,7 @@ test("the snapshots that gaps force do not shorten the history, and manual ones 
   for (let gap = 0; gap < 3; gap++) {
     await requestSnapshot(world.registry);
     await SNAPSHOT_KEY.update(world.registry, (record) => ({ ...record, time: record.time - plan.everyMs / 5 }));
-    await new SnapshotScheduler(plan, world.registry, { ...context, monitor }).check();
+    await new BackupScheduler(plan, world.registry, { ...context, monitor }).check();
   }
   const stored = await world.backup.listSnapshots();
   assert.deepEqual(stored.map(({ unscheduled }) => unscheduled), [undefined, true, true, true]);
@@ -152,7 +153,7 @@ test("a snapshot that is newer than the last scan of unreplicated rows is comple
   const { store, context, monitor } = world.backup;
   world.app.exec("INSERT INTO unreplicated VALUES ('a')");
   await requestSnapshot(world.registry);
-  await new SnapshotScheduler({ store, everyMs: 1, keep: 9 }, world.registry, { ...context, monitor }).check();
+  await new BackupScheduler({ store, everyMs: 1, keep: 9 }, world.registry, { ...context, monitor }).check();
   const [, snapshot] = await world.backup.listSnapshots();
   assert.deepEqual(await findStaleTables(store, snapshot!, {}, context.signal), []);
 });

@@ -4,7 +4,7 @@ import { mkdirSync, readdirSync, rmSync } from "node:fs";
 import { test } from "node:test";
 import { readManifests } from "../../../src/snapshot/manifest.ts";
 import type { Registry } from "../../../src/core/broker_interface.ts";
-import { requestSnapshot, runSnapshotScheduler, type SnapshotRecord } from "../../../src/snapshot/scheduler.ts";
+import { requestSnapshot, type SnapshotRecord } from "../../../src/snapshot/scheduler.ts";
 import type { ChangeStream } from "../../../src/core/change_stream_interface.ts";
 import { openDatabase } from "../../../src/sqlite/driver/connection.ts";
 import { createInternalTables, writeMetadata } from "../../../src/sqlite/catalog/internal_tables.ts";
@@ -12,6 +12,7 @@ import { FilesystemStore } from "../../../src/snapshot/filesystem_store.ts";
 import { MemoryStream } from "../../harness/memory_stream.ts";
 import { createProblems, createRecordingLog } from "../../harness/recording_log.ts";
 import { type TempFolder, tempFolder } from "../../harness/tmp.ts";
+import { runSnapshotScheduler } from "../../../src/parts/backup/snapshot/backup_scheduler.ts";
 
 const HOUR_MS = 3_600_000;
 

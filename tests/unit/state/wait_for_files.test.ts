@@ -4,14 +4,16 @@ import { mkdirSync, utimesSync } from "node:fs";
 import { test } from "node:test";
 import { BlockStore } from "../../../src/parts/uploads/block_store.ts";
 import { tempFolder } from "../../harness/tmp.ts";
+import { readLastBlockChange } from "../../../src/state/wait_for_files.ts";
 
 test("a new block shows as a change of the block store", async () => {
   await using folder = await tempFolder();
-  const blocks = new BlockStore(folder.file("files.db"));
-  assert.equal(blocks.readLastChange(), 0);
+  const filesPath = folder.file("files.db");
+  const blocks = new BlockStore(filesPath);
+  assert.equal(readLastBlockChange(filesPath), 0);
   mkdirSync(folder.file("blocks", "f"), { recursive: true });
   utimesSync(folder.file("blocks", "f"), 1, 1);
-  assert.equal(blocks.readLastChange(), 1_000);
+  assert.equal(readLastBlockChange(filesPath), 1_000);
   await blocks.write("f".repeat(64), new Uint8Array(1));
-  assert.ok(blocks.readLastChange() > 1_000);
+  assert.ok(readLastBlockChange(filesPath) > 1_000);
 });

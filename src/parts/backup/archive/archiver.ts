@@ -15,7 +15,13 @@ import { BackupProblem } from "../snapshot/backup_problem.ts";
 import { type ArchivedStream, markBrokerErrors } from "./archived_stream.ts";
 import { Archive, isDamaged, type SegmentChain } from "./archive.ts";
 import { requestSnapshot } from "../../../snapshot/scheduler.ts";
-import { hasSnapshot, listManifestNames, type Manifest, readManifests } from "../../../snapshot/manifest.ts";
+import {
+  hasSnapshot,
+  listManifestNames,
+  type Manifest,
+  readManifests,
+  type SiteMark,
+} from "../../../snapshot/manifest.ts";
 import { mergeStreams } from "./merge_streams.ts";
 import {
   type ArchiveEntry,
@@ -25,7 +31,7 @@ import {
   type Positions,
   type SegmentName,
 } from "./segment.ts";
-import type { SiteMark, SiteMarker } from "../snapshot/site_mark.ts";
+import type { SiteMarker } from "../snapshot/site_mark.ts";
 import type { BlockBackup } from "../snapshot/block_backup.ts";
 import { segmentListName } from "../snapshot/stored_blocks.ts";
 import { withHeartbeat } from "../../../core/heartbeat.ts";

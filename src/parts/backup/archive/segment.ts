@@ -7,8 +7,7 @@ import { createHash } from "node:crypto";
 import { constants, zstdCompressSync, zstdDecompressSync } from "node:zlib";
 import type { StreamMessage } from "../../../core/change_stream_interface.ts";
 import { ByteReader, ByteWriter } from "../../../wire/bytes.ts";
-import { sha256Hex } from "../../../snapshot/manifest.ts";
-import type { SiteMark } from "../snapshot/site_mark.ts";
+import { sha256Hex, type SiteMark } from "../../../snapshot/manifest.ts";
 
 /** Increment this when older versions can no longer read new segments. */
 const FORMAT_VERSION = 1;

@@ -20,7 +20,6 @@ import type { SiteDatabase, SiteLayout } from "../../../state/site_file.ts";
 import { readStatusFile } from "../../../state/status.ts";
 import { ChannelClient, NodeAbsentError } from "../../../channel/client.ts";
 import { findStaleTables, formatIncomplete, mergeIncomplete, omitMigrated } from "../restore/completeness.ts";
-import { diffTables, type IncompleteTable } from "../snapshot/table_reports.ts";
 import { fold } from "../../../sqlite/driver/quote.ts";
 import { replayArchive } from "../restore/replay.ts";
 import { type ListedNode, listNodes, readNodeReports } from "../../../cluster/node_directory.ts";
@@ -28,7 +27,6 @@ import type { Runtime } from "../../../core/runtime_interface.ts";
 import type { Manifest } from "../../../snapshot/manifest.ts";
 import { createSnapshot, measureClockLead } from "../../../snapshot/create.ts";
 import { findRecoveryPoint, type RecoveryPoint, type RecoveryTarget } from "../restore/recovery_points.ts";
-import { downloadSnapshot } from "../restore/restore.ts";
 import { waitForArchive } from "../restore/wait_for_archive.ts";
 import { COMMAND_BUSY_TIMEOUT_MS, openDatabase } from "../../../sqlite/driver/connection.ts";
 import type { Store } from "../../../core/store_interface.ts";
@@ -49,6 +47,8 @@ import { describeRunningImports, keepUnimportedFiles } from "../restore/unimport
 import { withIntactSnapshot } from "../restore/intact_snapshot.ts";
 import type { SchemaChange } from "../restore/schema_restore.ts";
 import { UndoPoint } from "../restore/undo_point.ts";
+import { diffTables, type IncompleteTable } from "../../../snapshot/table_changes.ts";
+import { downloadSnapshot } from "../../../snapshot/download.ts";
 
 /** How long to wait for the running nodes to apply the restore. */
 const APPLY_TIMEOUT_MS = 60_000;

@@ -3,13 +3,7 @@ import { existsSync } from "node:fs";
 import { basename, dirname, join, resolve } from "node:path";
 import { resolveDatabasePaths } from "../../../state/database_paths.ts";
 import { findRecoveryPoint } from "../restore/recovery_points.ts";
-import {
-  checkDestination,
-  installRestored,
-  requireSpaceToInstall,
-  requireUnused,
-  restoreTempPath,
-} from "../restore/restore.ts";
+import { installRestored, requireSpaceToInstall, requireUnused } from "../restore/restore.ts";
 import { blame, type DatabaseRecovery, findSiteRecovery } from "../restore/site_recovery.ts";
 import { type Manifest, readManifests } from "../../../snapshot/manifest.ts";
 import { openAuxiliaryStore } from "../stores/auxiliary_store.ts";
@@ -26,6 +20,7 @@ import { parseTimeArgument } from "../../../cli/commands/timestamps.ts";
 import { combineReports, describeFailure, type NamedReport, toLabel } from "../../../cli/commands/whole_site.ts";
 import { downloadBlocks } from "../restore/block_restore.ts";
 import { describeLaterImports, describeRunningImports } from "../restore/unimported_files.ts";
+import { checkDestination, restoreTempPath } from "../../../snapshot/download.ts";
 
 type PlacedRecovery = DatabaseRecovery & { readonly to: string };
 

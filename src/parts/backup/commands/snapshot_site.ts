@@ -11,9 +11,10 @@ import { readStatusFile } from "../../../state/status.ts";
 import { type CommandContext, openStore } from "../../../cli/commands/context.ts";
 import { findEnclosingLock } from "../../../cli/commands/enclosing_lock.ts";
 import type { Report } from "../../../cli/commands/output.ts";
-import { describeOmissions, formatSnapshotSizes } from "./snapshots.ts";
+import { formatSnapshotSizes } from "./snapshots.ts";
 import { connectIfRunning, requireStoreWriter } from "./store_writer.ts";
 import { forSiteWithUploads } from "./with_uploads.ts";
+import { describeOmissions } from "../../../snapshot/manifest.ts";
 
 /** A long job on another node must not prevent a backup. */
 const LEASE_TIMEOUT_MS = 30_000;

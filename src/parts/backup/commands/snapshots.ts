@@ -1,7 +1,7 @@
 /** Implements `marmot snapshots`, and `restore` to a file. */
 import { type DatabaseRecovery, listCommonRanges } from "../restore/site_recovery.ts";
 import { readLastSnapshot } from "../../../snapshot/scheduler.ts";
-import { type Manifest, readManifests } from "../../../snapshot/manifest.ts";
+import { describeOmissions, type Manifest, readManifests } from "../../../snapshot/manifest.ts";
 import { listRecoveryRanges, type RecoveryRange } from "../restore/recovery_points.ts";
 import { describeUnarchived, formatIncomplete } from "../restore/completeness.ts";
 import { listStoredAuxiliaries, openAuxiliaryStore } from "../stores/auxiliary_store.ts";
@@ -10,7 +10,6 @@ import { formatBytes, SHORT_ID_LENGTH } from "../../../core/format.ts";
 import { previewRestore, stageRestore } from "../restore/restore.ts";
 import { replayArchive } from "../restore/replay.ts";
 import type { Store } from "../../../core/store_interface.ts";
-import { CHANGED_PATHS_TABLE } from "../../../core/table_filter.ts";
 import { connectServer } from "../../../app/broker_provider.ts";
 import { hasCommandStore } from "../../../app/saved_settings.ts";
 import { connectNodeBroker } from "../../../cli/commands/connect.ts";
@@ -178,15 +177,4 @@ function describeRanges(spans: readonly RecoveryRange[]): Report {
 
 export function formatSnapshotSizes({ bytes, stored }: Manifest): string {
   return `${formatBytes(bytes)}, ${formatBytes(stored)} in the store`;
-}
-
-export function describeOmissions({ emptied, behind }: Manifest): string[] {
-  const notes: string[] = [];
-  if (emptied.some((table) => table !== CHANGED_PATHS_TABLE)) {
-    notes.push(`These tables are not replicated and are empty in the snapshot: ${emptied.join(", ")}`);
-  }
-  if (behind.length > 0) {
-    notes.push(`These tables lack changes from other nodes that were waiting for a migration: ${behind.join(", ")}`);
-  }
-  return notes;
 }

@@ -6,11 +6,10 @@ import { EXIT, MarmotError } from "../../../core/errors.ts";
 import { findDatabase, isRunning, removeDatabaseGradually, toCommandError } from "../../../state/data_directory.ts";
 import { describeUnarchived, formatIncomplete, mergeIncomplete } from "../restore/completeness.ts";
 import { compareWithSnapshot } from "../snapshot/table_reports.ts";
-import { cooperativeReads } from "../snapshot/table_watcher.ts";
 import { scanTableStates } from "../../../sqlite/copy/table_states.ts";
 import { replayArchive } from "../restore/replay.ts";
 import type { Runtime } from "../../../core/runtime_interface.ts";
-import { type RestoreResult, restoreTempPath, restoreToFile } from "../restore/restore.ts";
+import { type RestoreResult, restoreToFile } from "../restore/restore.ts";
 import { waitForCommit } from "../../../state/commit_request.ts";
 import { waitForArchive } from "../restore/wait_for_archive.ts";
 import { readRestoreCheck, writeRestoreCheck } from "../../../sqlite/metadata/conflicts.ts";
@@ -24,6 +23,8 @@ import type { Report } from "../../../cli/commands/output.ts";
 import { holdsUploads } from "../snapshot/block_backup.ts";
 import { verifyBlocks } from "../restore/block_restore.ts";
 import { findRecoveryPoint } from "../restore/recovery_points.ts";
+import { cooperativeReads } from "../../../snapshot/cooperative_reads.ts";
+import { restoreTempPath } from "../../../snapshot/download.ts";
 
 /** How long to wait for the test row to be read back from the stream. */
 const READ_BACK_TIMEOUT_MS = 60_000;

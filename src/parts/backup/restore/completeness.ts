@@ -4,8 +4,9 @@ import type { Store } from "../../../core/store_interface.ts";
 import { isUncapturedHistoryTable, toApplicationName } from "../../../core/table_filter.ts";
 import { fold } from "../../../sqlite/driver/quote.ts";
 import type { Manifest } from "../../../snapshot/manifest.ts";
-import { type IncompleteTable, TableReports } from "../snapshot/table_reports.ts";
+import { TableReports } from "../snapshot/table_reports.ts";
 import type { RecoveryTarget } from "./recovery_points.ts";
+import type { IncompleteTable } from "../../../snapshot/table_changes.ts";
 
 const EXPLANATIONS: Record<IncompleteTable["cause"], string> = {
   "schema": "created, altered or dropped after the snapshot",

@@ -1,9 +1,9 @@
 /** Finds the recovery points in a store: its snapshots, and every time reachable by replaying the archive onto one. */
 import { EXIT, MarmotError } from "../../../core/errors.ts";
-import { SHORT_ID_LENGTH } from "../../../core/format.ts";
+import { formatTime, SHORT_ID_LENGTH } from "../../../core/format.ts";
 import type { Store } from "../../../core/store_interface.ts";
 import { Archive, isDamaged, type SegmentChain, SegmentDamagedError, SegmentMissingError } from "../archive/archive.ts";
-import { type Manifest, readManifests } from "../../../snapshot/manifest.ts";
+import { type Manifest, readManifests, type SiteMark } from "../../../snapshot/manifest.ts";
 import {
   type ArchiveEntry,
   computePosition,
@@ -12,7 +12,6 @@ import {
   type Positions,
   type Segment,
 } from "../archive/segment.ts";
-import type { SiteMark } from "../snapshot/site_mark.ts";
 import { retry, type RetryPolicy } from "../../../core/retry.ts";
 import { systemClock } from "../../../runtime/system_runtime.ts";
 
@@ -331,10 +330,6 @@ class RecoveryPointSearch {
     const chain = this.chains.find(([head]) => head!.since > at);
     return snapshot ?? (chain === undefined ? undefined : formatTime(chain[0]!.since));
   }
-}
-
-export function formatTime(time: number): string {
-  return new Date(time).toISOString();
 }
 
 /** Retries `read` if a concurrent merge removes a segment that it needs. */

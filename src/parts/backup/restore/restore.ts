@@ -1,11 +1,10 @@
 /** Restores a backup to a database file. No running cluster is needed. */
-import { existsSync, realpathSync, rmSync, statSync, truncateSync, writeFileSync } from "node:fs";
-import { dirname, resolve } from "node:path";
-import { BrokerUnreachableError, errorCode, errorMessage, EXIT, MarmotError } from "../../../core/errors.ts";
+import { existsSync, realpathSync, statSync, truncateSync } from "node:fs";
+import { resolve } from "node:path";
+import { errorMessage, EXIT, MarmotError } from "../../../core/errors.ts";
 import { formatBytes } from "../../../core/format.ts";
 import { readFreeBytes } from "../../../runtime/free_space.ts";
-import { PRIVATE_FILE_MODE } from "../../../runtime/files.ts";
-import { DATABASE_FILE_SUFFIXES, isRunning, removeDatabase, toCommandError } from "../../../state/data_directory.ts";
+import { isRunning, removeDatabase, toCommandError } from "../../../state/data_directory.ts";
 import { withProgress } from "../../../core/progress.ts";
 import type { Log, Runtime } from "../../../core/runtime_interface.ts";
 import { isStatementRejected, openDatabase, sqliteProblem, transaction } from "../../../sqlite/driver/connection.ts";
@@ -15,21 +14,19 @@ import { fold } from "../../../sqlite/driver/quote.ts";
 import { listUntriggeredIndexes } from "../../../sqlite/catalog/derived_tables.ts";
 import { rebuildIndexes } from "../../../sqlite/image/local_effects.ts";
 import type { Store } from "../../../core/store_interface.ts";
-import { damagedSnapshotError, type Manifest, readChunkList } from "../../../snapshot/manifest.ts";
+import { damagedSnapshotError, type Manifest } from "../../../snapshot/manifest.ts";
 import { findRecoveryPoint, type RecoveryPoint, type RecoveryTarget } from "./recovery_points.ts";
-import type { IncompleteTable } from "../snapshot/table_reports.ts";
 import { findStaleTables, mergeIncomplete, omitMigrated, type ReplayResult } from "./completeness.ts";
-import { downloadChunks, type TransferContext } from "../../../snapshot/chunks.ts";
 import { renameDurably } from "../../../runtime/atomic_file.ts";
 import { withIntactSnapshot } from "./intact_snapshot.ts";
 import { giveToDirectoryOwner } from "../../../runtime/file_owner.ts";
 import { overwriteDatabase } from "../../../sqlite/copy/online_copy.ts";
+import type { IncompleteTable } from "../../../snapshot/table_changes.ts";
+import { checkDestination, restoreTempPath, stageSnapshot } from "../../../snapshot/download.ts";
 
-const TEMP_SUFFIX = ".marmot-restore";
 const REPLACE_BUSY_TIMEOUT_MS = 1_000;
 /** Covers the page numbers and checksums in a journal. */
 const JOURNAL_OVERHEAD = 1.02;
-const JOURNAL_SUFFIXES = DATABASE_FILE_SUFFIXES.slice(1);
 const UNCHECKED_WARNING = "cannot fully check the restored database without the application's functions or collations";
 const OUTDATED_INDEX_WARNING = "cannot rebuild a search index, which may need an extension of the application; it is " +
   "only as new as the snapshot until the application rebuilds it";
@@ -158,68 +155,6 @@ export async function previewRestore(
   const { behind } = point.snapshot;
   const stale = await findStaleTables(store, point.snapshot, target, signal);
   return { ...point, behind, incomplete: mergeIncomplete(stale, behind) };
-}
-
-/** Returns the temporary path at which the database for `to` is assembled. */
-export function restoreTempPath(to: string): string {
-  return to + TEMP_SUFFIX;
-}
-
-/**
- * Downloads a snapshot to a temporary file and renames it atomically to `to`.
- * @param finish Called with the temporary path before the rename.
- * @throws MarmotError. If the error is transient, the temporary file is kept so that the download can resume.
- */
-export async function downloadSnapshot(...[to, ...rest]: Parameters<typeof stageSnapshot>): Promise<void> {
-  await stageSnapshot(to, ...rest);
-  renameDurably(restoreTempPath(to), to);
-}
-
-async function stageSnapshot(
-  to: string,
-  manifest: Manifest,
-  context: TransferContext,
-  finish: (tempPath: string) => Promise<void>,
-): Promise<void> {
-  const tempPath = restoreTempPath(to);
-  try {
-    // SQLite would apply a journal left by a killed attempt to the new pages.
-    for (const suffix of JOURNAL_SUFFIXES) rmSync(tempPath + suffix, { force: true });
-    writeFileSync(tempPath, "", { mode: PRIVATE_FILE_MODE, flag: "a" });
-    await downloadChunks(tempPath, manifest, await readChunkList(context.store, manifest, context.signal), context);
-    await finish(tempPath);
-    if (manifest.journal === "wal") {
-      using db = openDatabase(tempPath);
-      switchToWal(db);
-    }
-  } catch (cause) {
-    const error = isDiskFull(cause) ? diskFullError(to, cause) : cause;
-    const isTransient = context.signal.aborted || error instanceof BrokerUnreachableError ||
-      (error instanceof MarmotError && error.exitCode === EXIT.failure);
-    if (!isTransient) rmSync(tempPath, { force: true });
-    throw toCommandError(to, error);
-  }
-}
-
-function isDiskFull(error: unknown): boolean {
-  return errorCode(error) === "ENOSPC";
-}
-
-function diskFullError(to: string, cause: unknown): MarmotError {
-  const advice = "Free some space and run the command again to resume.";
-  return new MarmotError(`Cannot restore to ${to}: the disk is full. ${advice}`, EXIT.failure, { cause });
-}
-
-export function checkDestination(to: string, force: boolean): void {
-  if (!existsSync(dirname(to))) {
-    throw new MarmotError(`Cannot restore to ${to}: its directory does not exist.`, EXIT.database);
-  }
-  const existing = DATABASE_FILE_SUFFIXES.map((suffix) => to + suffix).find((path) => existsSync(path));
-  if (existing === undefined || force) return;
-  throw new MarmotError(
-    `Cannot restore to ${to}: ${existing} exists. Choose another path with --to, or use --force to replace it.`,
-    EXIT.refused,
-  );
 }
 
 /** Removes the internal tables, and rebuilds the search indexes that no trigger maintains. Returns their folded names. */

@@ -1,19 +1,19 @@
 /** Finds recovery points of one time for all databases of a site, although their archives end at different times. */
 import { EXIT, MarmotError } from "../../../core/errors.ts";
 import type { Store } from "../../../core/store_interface.ts";
-import { MAIN_NAME, type SiteMark } from "../snapshot/site_mark.ts";
-import { type Manifest, readManifests } from "../../../snapshot/manifest.ts";
+import { MAIN_NAME } from "../snapshot/site_mark.ts";
+import { type Manifest, readManifests, type SiteMark } from "../../../snapshot/manifest.ts";
 import { listStoredAuxiliaries, openAuxiliaryStore } from "../stores/auxiliary_store.ts";
 import {
   ArchiveGapError,
   finalSequences,
   findRecoveryPoint,
-  formatTime,
   readSiteMarks,
   type RecoveryPoint,
   type RecoveryRange,
   type RecoveryTarget,
 } from "./recovery_points.ts";
+import { formatTime } from "../../../core/format.ts";
 
 /** Archives lag by seconds, or by half a minute after a failover. Only the operator may give up more than this. */
 const MAX_SETBACK_MS = 120_000;

@@ -5,8 +5,8 @@ import { FileTables, type ImportRecord, rootOf } from "../../uploads/sqlite/file
 import { removeDatabase } from "../../../state/data_directory.ts";
 import { finalSequences, findRecoveryPoint, type RecoveryPoint } from "./recovery_points.ts";
 import { replayArchive } from "./replay.ts";
-import { downloadSnapshot, restoreTempPath } from "./restore.ts";
 import type { DatabaseRecovery } from "./site_recovery.ts";
+import { downloadSnapshot, restoreTempPath } from "../../../snapshot/download.ts";
 
 /** Returns undefined unless the database lacks files because of a running import. */
 export function describeRunningImports(filesPath: string): string | undefined {

@@ -8,22 +8,12 @@ import type { ChangeStream } from "../../../core/change_stream_interface.ts";
 import { errorMessage } from "../../../core/errors.ts";
 import type { Log } from "../../../core/runtime_interface.ts";
 import { decodeMessage } from "../../../wire/message_codec.ts";
+import type { SiteMark } from "../../../snapshot/manifest.ts";
 
 /** Stands for the main database, whose file name can differ between nodes. */
 export const MAIN_NAME = "";
 /** Bounds the search for a stream's last change. The message before these counts as a change. */
 const MAX_SKIPPED_MESSAGES = 8;
-
-/** Stored as JSON in segments and manifests. It is read after their content, so it covers all that they depend on. */
-export interface SiteMark {
-  /** In milliseconds since the epoch, on the archive's timeline. */
-  readonly time: number;
-  readonly others: readonly {
-    readonly name: string;
-    /** For each shard, a sequence that no change followed at that time. Null if the streams did not answer. */
-    readonly positions: readonly number[] | null;
-  }[];
-}
 
 export type SiteBroker = Pick<Broker, "streams" | "mainDatabase" | "openDatabase">;
 

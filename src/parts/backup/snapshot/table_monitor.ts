@@ -8,8 +8,10 @@ import type { Store } from "../../../core/store_interface.ts";
 import { isUncapturedHistoryTable } from "../../../core/table_filter.ts";
 import { BackupProblem } from "./backup_problem.ts";
 import { listManifestNames, type Manifest, readManifests } from "../../../snapshot/manifest.ts";
-import { compareWithSnapshot, diffTables, type TableReport, TableReports } from "./table_reports.ts";
-import { cooperativeReads, TableWatcher } from "./table_watcher.ts";
+import { compareWithSnapshot, type TableReport, TableReports } from "./table_reports.ts";
+import { TableWatcher } from "./table_watcher.ts";
+import { cooperativeReads } from "../../../snapshot/cooperative_reads.ts";
+import { diffTables } from "../../../snapshot/table_changes.ts";
 
 const MIN_CHECK_INTERVAL_MS = 1_000;
 const IDLE_INTERVAL_MS = 10_000;

@@ -7,6 +7,7 @@ import type { Store } from "../../../core/store_interface.ts";
 import { isUncapturedHistoryTable } from "../../../core/table_filter.ts";
 import type { TableState } from "../../../sqlite/copy/table_states.ts";
 import type { Manifest } from "../../../snapshot/manifest.ts";
+import { contentsDiffer, diffTables, type IncompleteTable, pairByName } from "../../../snapshot/table_changes.ts";
 
 const REPORTS_DIRECTORY = "tables";
 const REPORT_NAME_PATTERN = /^(\w+)-(\d+)-(\d+)-(\d+)\.json$/;
@@ -24,20 +25,6 @@ export interface TableReport {
   readonly tables: readonly TableState[];
   /** When the node last saw each table change, including tables that were dropped. */
   readonly changed: readonly (readonly [table: string, time: number])[];
-}
-
-export interface IncompleteTable {
-  readonly table: string;
-  readonly cause: "schema" | "gap" | "uncaptured" | "other-node" | "parked";
-}
-
-/** Lists the differences between two states of the same database. */
-export function diffTables(before: readonly TableState[], after: readonly TableState[]): IncompleteTable[] {
-  return pairByName(before, after).flatMap(([table, old, current]): IncompleteTable[] => {
-    if (old === undefined || old.definition !== current?.definition) return [{ table, cause: "schema" }];
-    if (old.generation !== current.generation) return [{ table, cause: "gap" }];
-    return contentsDiffer(old, current) ? [{ table, cause: "uncaptured" }] : [];
-  });
 }
 
 /** Lists the tables whose reported state cannot be reached from the snapshot by replaying archived changes. */
@@ -65,16 +52,6 @@ export function compareWithSnapshot(
     const hasOwnRows = rows > storedRows || changedLater(table) || (rows > 0 && changed.has(table));
     return hasOwnRows ? [{ table, cause: "other-node" }] : [];
   });
-}
-
-function contentsDiffer({ contents: a }: TableState, { contents: b }: TableState): boolean {
-  return a !== undefined && b !== undefined && String(a) !== String(b);
-}
-
-function pairByName(left: readonly TableState[], right: readonly TableState[]) {
-  const byName = (states: readonly TableState[]) => new Map(states.map((state) => [state.name, state]));
-  const [a, b] = [byName(left), byName(right)];
-  return [...new Set([...a.keys(), ...b.keys()])].map((name) => [name, a.get(name), b.get(name)] as const);
 }
 
 type ReportName = Pick<TableReport, "node" | "serial" | "since" | "time">;

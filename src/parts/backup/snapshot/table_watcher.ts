@@ -1,8 +1,6 @@
 /** Polls a live database for its table states, as cheaply as possible. */
 import { existsSync } from "node:fs";
-import { setImmediate as yieldToEventLoop } from "node:timers/promises";
 import type { Database } from "../../../core/database_interface.ts";
-import type { Log, Runtime } from "../../../core/runtime_interface.ts";
 import { readModificationTimes } from "../../../sqlite/copy/online_copy.ts";
 import {
   readSchemaStamp,
@@ -12,24 +10,6 @@ import {
   type TableState,
 } from "../../../sqlite/copy/table_states.ts";
 import { openDatabase } from "../../../sqlite/driver/connection.ts";
-import { retryDatabase } from "../../../sqlite/driver/retry.ts";
-
-/** Returns a RunRead that lets replication proceed between reads. */
-export function cooperativeReads(
-  path: string,
-  runtime: Pick<Runtime, "clock" | "log">,
-  signal: AbortSignal,
-  pause: () => Promise<unknown> = yieldToEventLoop,
-): RunRead {
-  // Waiting for a lock is routine here, and replication already reports a lock that is held for too long.
-  const debug: Log["debug"] = (message, fields) => runtime.log.debug(message, fields);
-  const quiet = { clock: runtime.clock, log: { debug, info: debug, warn: debug, error: debug } };
-  return async (read) => {
-    await pause();
-    signal.throwIfAborted();
-    return await retryDatabase(read, path, quiet, signal);
-  };
-}
 
 export class TableWatcher {
   /** When the scan before the last one began. Row changes that the last scan found happened after this time. */

@@ -1,4 +1,5 @@
 /** Turns the directories of `--files` into an auxiliary of the site. */
+import { basename, resolve } from "node:path";
 import { existsSync, realpathSync } from "node:fs";
 import type { Config } from "../../config/options.ts";
 import { untilAborted } from "../../core/async.ts";
@@ -7,13 +8,12 @@ import type { Runtime } from "../../core/runtime_interface.ts";
 import { CHANGED_PATHS_TABLE } from "../../core/table_filter.ts";
 import { Directories } from "./directories.ts";
 import { FileSync } from "./file_sync.ts";
-import type { AuxiliaryHooks } from "../site/site_lease.ts";
 import { openDirectoryEvents } from "./directory_events.ts";
 import { getProcessSignalMemory } from "../../runtime/event_signal.ts";
 import { createFileTables } from "./sqlite/file_tables.ts";
 import { resolveDatabasePaths } from "../../state/database_paths.ts";
-import type { Auxiliary } from "../site/auxiliary.ts";
 import { FILES_DATABASE, filesDatabasePath } from "../../state/site_file.ts";
+import type { Auxiliary, AuxiliaryHooks } from "../../host/site_interface.ts";
 
 /** Files that a stopping node cannot publish in this time are found by its next start. */
 const FLUSH_TIMEOUT_MS = 2_000;
@@ -46,12 +46,18 @@ export function createFilesDatabase(
   }
   const { dbPath: mainPath, folder } = resolveDatabasePaths(main);
   const reserved = [mainPath, ...others.map(({ dbPath }) => dbPath), ...findLocalStore(config)];
+  // Only a joining node is expected to lack a directory.
+  const missing = config.join === undefined ? config.files.filter((directory) => !existsSync(directory)) : [];
   const directories = new Directories(config.files, reserved);
+  for (const directory of missing) {
+    runtime.log.warn("created a missing directory of --files; check that the application uses it", { directory });
+  }
   const dbPath = filesDatabasePath(folder);
   return {
     kind: "files",
     name: FILES_DATABASE,
     dbPath,
+    directories: config.files.map((directory) => basename(resolve(directory))),
     overrides: OVERRIDES,
     create: () => createFileTables(dbPath),
     async attach(node, signal): Promise<AuxiliaryHooks> {
