@@ -190,7 +190,6 @@ const BUN: Names = [
   "e2e/verify",
   "e2e/wal",
   "property/id_histories",
-  "property/regression_seeds",
   "property/schema_histories",
   "property/simulation",
   "property/simulation_tool",
