@@ -12,6 +12,7 @@ import {
   type ConflictStore,
   containsDisplacement,
   DOUBTFUL_SUFFIX,
+  SNAPSHOT_SUFFIX,
   UNCAPTURED_SUFFIX,
 } from "../../sqlite/metadata/conflicts.ts";
 import {
@@ -259,8 +260,9 @@ export class ConflictRecorder {
     // A node's later change replaces the record of its earlier one, unless it lacks some of that record's values.
     const columns = winner === undefined && change.omitted === undefined ? "" : change.patch ?? "";
     const suffix = isLocalLoser ? LOCAL_LOSER_SUFFIX : `p${hashKey(source.node + columns, [], []).toString(16)}`;
+    const snapshotSuffix = isDoubtful(source, localOp) ? DOUBTFUL_SUFFIX : SNAPSHOT_SUFFIX;
     const id = this.makeConflictId(key, localOp === undefined ? undefined : seq, local) + suffix +
-      (!isLocalLoser && isDoubtful(source, localOp) ? DOUBTFUL_SUFFIX : "");
+      (!isLocalLoser && source.node === UNKNOWN_ORIGIN ? snapshotSuffix : "");
     const hasRoom = !isRowOmitted && this.losers.hasRoomFor(id);
     // Refine the kind only for recorded conflicts, because the lookup can cost as much as applying a hundred rows.
     if (hasRoom && remoteOp === OP_INSERT && localOp === OP_UPDATE && local.log.hasRecentInsert(seq!)) {

@@ -54,6 +54,9 @@ export const DOUBTFUL_SUFFIX = "m";
 /** Such entries can be very many, and must not push the others out of the log. */
 const IS_DOUBTFUL = `(loser_node = 'unknown' AND id GLOB '*${DOUBTFUL_SUFFIX}')`;
 
+/** Ends the ID of the other conflicts whose loser is a snapshot's row. */
+export const SNAPSHOT_SUFFIX = "n";
+
 export type ConflictKind =
   | "insert/insert"
   | "update/update"
@@ -437,13 +440,14 @@ function parseConflict([id, time, table, kind, winnerNode, loserNode, winner, lo
 
 /**
  * Returns the conflicts in which a row was displaced through a UNIQUE constraint, in the order this node stored them.
+ * It omits the rows of snapshots, because the application may have replaced those deliberately.
  * @param from The `end` of the previous call. That rowid is read again, because another entry may have reused it.
  */
 export function readDisplacements(
   db: Database,
   from: number,
 ): { readonly conflicts: Conflict[]; readonly end: number } {
-  const where = "kind = 'displaced' AND rowid >= ? ORDER BY rowid";
+  const where = `kind = 'displaced' AND id NOT GLOB '*${SNAPSHOT_SUFFIX}' AND rowid >= ? ORDER BY rowid`;
   const rows = db.prepare(`SELECT ${COLUMNS.join(", ")}, rowid FROM ${CONFLICTS_TABLE} WHERE ${where}`).all(
     BigInt(from),
   );

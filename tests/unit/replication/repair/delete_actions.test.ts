@@ -214,6 +214,19 @@ test("a resync does not cascade from a row that may have lost a UNIQUE conflict"
   assert.deepEqual(readChildren(a!), [[1], [null]]);
 });
 
+test("a resync leaves the children of a row that the returning node has replaced itself", async () => {
+  await using cluster = await startCluster(
+    `${SHOP + UNIQUE_CODE} ALTER TABLE invoice ADD COLUMN customer;
+    UPDATE invoice SET code = 'A', customer = 'ann' WHERE id = 1; ${ADD_CHILDREN}`,
+  );
+  const [a, b] = cluster.members;
+  b!.run(`${KEYS_OFF} REPLACE INTO invoice VALUES (5, 'A', 'bob')`);
+  resync(b!, a!);
+  await cluster.sync();
+  assert.deepEqual(a!.rows("SELECT id FROM invoice WHERE code = 'A'"), [[5]]);
+  assert.deepEqual(readChildren(a!), [[1], [1]]);
+});
+
 test("changes only as many rows as the conflict log holds, and another node can restore them", async () => {
   await using cluster = await startCluster(SHOP);
   const [a, b] = cluster.members;
