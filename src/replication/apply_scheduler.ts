@@ -61,9 +61,10 @@ export class ApplyScheduler {
     this.delays = new ApplyDelayMonitor(options.problems);
   }
 
-  /** True while acknowledgements wait for an application that has the database open. */
+  /** True while an application has the database open, and acknowledgements wait for it or it may be migrating. */
   get isApplicationAtWork(): boolean {
-    return this.waitReason === "application" && this.options.windows.hasConnections;
+    return (this.waitReason === "application" || this.options.readerGate.isActive) &&
+      this.options.windows.hasConnections;
   }
 
   countPostponed(shard: number): number {

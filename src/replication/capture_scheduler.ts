@@ -10,6 +10,7 @@ import type { BrokerLink } from "./broker_link.ts";
 import { type CommitWatcher, ReplacedError } from "./capture/commit_watcher.ts";
 import { FilesGate, type FilesGateOptions } from "./capture/files_gate.ts";
 import { MigrationHold } from "./capture/migration_hold.ts";
+import type { ReaderGate } from "./capture/reader_gate.ts";
 import type { TablePlacements } from "./capture/table_placement.ts";
 import { DDL_BATCH_STATEMENTS, type Engine, type InstallSettings } from "./engine.ts";
 import { MirrorCapture, type MirrorCaptureOptions } from "./capture/mirror_capture.ts";
@@ -40,6 +41,7 @@ export interface SharedParts {
   readonly placements: TablePlacements;
   readonly inCommitWindow: CommitWindowRunner;
   readonly gaps: WorkGaps;
+  readonly readerGate: ReaderGate;
   /** Wakes the replication loop. */
   readonly wake: () => void;
 }
@@ -84,6 +86,11 @@ export class CaptureScheduler {
   /** True from the detection of a schema change until it is installed. The loop writes nothing else during that time. */
   get isHoldingForMigration(): boolean {
     return this.hold !== undefined;
+  }
+
+  /** See `MigrationHold.isUrgent`. */
+  get isInstallUrgent(): boolean {
+    return this.hold?.isUrgent === true;
   }
 
   /** True if the hold has been extended because leased work is running. */
@@ -144,7 +151,10 @@ export class CaptureScheduler {
     const { commits, engine, runtime, problems, gaps } = this.options;
     if (commits.isReplaced(now)) throw new ReplacedError("the database file was replaced");
     // A commit is reported only once, so record it before any statement that can fail on a lock.
-    if (commits.pollForCommit(now)) [this.isScanRequested, this.isFileChecked] = [true, false];
+    if (commits.pollForCommit(now)) {
+      [this.isScanRequested, this.isFileChecked] = [true, false];
+      this.options.readerGate.recordApplicationCommit();
+    }
     if (!this.isFileChecked && !engine.applier.isSameFile()) throw new ReplacedError(OLDER_COPY_REASON);
     this.isFileChecked = true;
     if (engine.hasUnloadedSchema) this.install();
@@ -256,7 +266,9 @@ export class CaptureScheduler {
   private installAfterMigration(now: number): number {
     const { db, engine, inCommitWindow, runtime: { clock } } = this.options;
     const hold = this.hold ??= new MigrationHold(db, engine.installed, now, this.options.schema.series);
+    const { steps } = hold;
     const pause = hold.remainingMs(clock.now(), this.isStopping);
+    if (hold.steps > steps && !this.hasNewSettings) this.options.readerGate.recordStep();
     if (pause > 0) return pause;
     // The old triggers would keep the migration from dropping a renamed column. An image needs no triggers.
     const mayPostpone = !hold.hasRenamedColumn && (!hold.isUrgent || engine.tracksMigrations);

@@ -20,6 +20,7 @@ import { CommitWindows } from "./apply/commit_windows.ts";
 import { ApplyScheduler } from "./apply_scheduler.ts";
 import { BrokerLink } from "./broker_link.ts";
 import { CommitWatcher, ReplacedError } from "./capture/commit_watcher.ts";
+import { ReaderGate } from "./capture/reader_gate.ts";
 import { TablePlacements } from "./capture/table_placement.ts";
 import { CaptureScheduler, type SharedParts } from "./capture_scheduler.ts";
 import { Engine, type InstallSettings } from "./engine.ts";
@@ -27,6 +28,7 @@ import type { ReplicationSettings } from "./settings.ts";
 import { Housekeeping } from "./housekeeping.ts";
 import { LeaseProtocol, type LeaseProtocolOptions } from "./lease/lease_protocol.ts";
 import { type LoopParts, runLoop } from "./loop.ts";
+import { needsThread } from "./migration/job_thread.ts";
 import { Migrations } from "./migration/migrations.ts";
 import { StatusReporter } from "./status_reporter.ts";
 import { StepErrorHandler } from "./step_errors.ts";
@@ -132,7 +134,8 @@ export class Replication {
       wake,
       mayRepairForeignKeys: readOnly ? undefined : () => schema.isReplicated || options.maySendVersion5(),
     });
-    const shared = { db, runtime, problems, engine, schema, link, commits, placements, gaps, inCommitWindow, wake };
+    const pacing = { gaps, inCommitWindow, readerGate: this.createReaderGate(commits, windows) };
+    const shared = { db, runtime, problems, engine, schema, link, commits, placements, ...pacing, wake };
     const capture = this.captureScheduler = this.createCaptureScheduler(shared);
     const migrations = this.migrations = this.createMigrations(shared);
     const steps = { ...shared, capture, migrations, stepErrors: new StepErrorHandler(problems) };
@@ -151,6 +154,18 @@ export class Replication {
 
   private holdTables(tables: ReadonlySet<string>): void {
     if (this.engine.capture.holdTables(tables)) this.engine.restartPublishers("a table can be published again");
+  }
+
+  private createReaderGate(commits: CommitWatcher, windows: CommitWindows): ReaderGate {
+    const { db, runtime, lease, nodeSettings: { maxApplyDelayMs, readOnly } } = this.options;
+    const isServing = () =>
+      windows.hasOverlap || windows.hasOnlyReaders || commits.isServingRequests(runtime.clock.now());
+    return new ReaderGate(db, runtime, {
+      // After a large migration, a single statement could outlast a reader's patience.
+      isAllowed: () => maxApplyDelayMs !== 0 && !readOnly && !isServing() && !needsThread([`${db.path}-wal`]),
+      isUrgent: () =>
+        this.captureScheduler.isInstallUrgent || windows.hasLongReader || this.lease.isApplyUrgent || lease.isStopping,
+    });
   }
 
   private createWorkGaps(commits: CommitWatcher, windows: CommitWindows): WorkGaps {

@@ -28,9 +28,10 @@ const MAX_COPY_MS = 300_000;
 
 /** One hold, from the detection of a schema change until the new schema is installed. */
 export class MigrationHold {
+  /** The number of migration steps that have been observed. */
+  steps = 0;
   private state: MigrationState | undefined;
   private dataVersion: number | undefined;
-  private steps = 0;
   private otherCommits = 0;
   private lastStepAt = -Infinity;
   private lastCopyPhaseAt = -Infinity;

@@ -15,6 +15,7 @@ import { HistoryWatch } from "../../sqlite/ddl/history_watch.ts";
 import { hasMigrationTool } from "../../sqlite/ddl/migration_tables.ts";
 import { transaction } from "../../sqlite/driver/connection.ts";
 import { readPendingMigration, updatePendingMigration } from "../../sqlite/metadata/pending_migration.ts";
+import type { ReaderGate } from "../capture/reader_gate.ts";
 import type { LeaseEngine } from "../lease/context.ts";
 
 export interface HistoryCheckOptions {
@@ -22,6 +23,7 @@ export interface HistoryCheckOptions {
   readonly runtime: Pick<Runtime, "log">;
   readonly engine: LeaseEngine & { readonly isReadOnly: boolean; checkTracking(): void };
   readonly schema: SchemaReplicator;
+  readonly readerGate: ReaderGate;
   readonly capture: { readonly scans: number };
 }
 
@@ -30,6 +32,8 @@ export class HistoryCheck {
   /** The database's copy, which also counts while the broker is unreachable. */
   private setting: SchemaSetting | undefined;
   private checkedMark: string | undefined;
+  /** The mark at the last call of `step`, even if that met a lock. */
+  private seen: { readonly mark: string; readonly version: number } | undefined;
   private checkedScans = -1;
   private checkedVersion = -1;
 
@@ -52,7 +56,7 @@ export class HistoryCheck {
 
   /** Call it after an image, which may lack the newest migrations. */
   reset(): void {
-    [this.checkedMark, this.checkedScans] = [undefined, -1];
+    [this.checkedMark, this.checkedScans, this.seen] = [undefined, -1, undefined];
   }
 
   /** Throws if the database is locked. */
@@ -67,6 +71,8 @@ export class HistoryCheck {
     if (!this.isActive || (scans === this.checkedScans && version === this.checkedVersion)) return;
     const mark = this.readMark();
     if (mark === undefined) return;
+    if (version === this.seen?.version && mark !== this.seen.mark) this.options.readerGate.recordStep();
+    this.seen = { mark, version };
     if (mark !== this.checkedMark) {
       const endsAuto = this.setting === "auto" && hasMigrationTool(db);
       const hasMigrated = (endsAuto || schema.usesImages) && this.hasUntrackedMigration(endsAuto);

@@ -7,6 +7,7 @@ import { isMainThread, parentPort, Worker, workerData } from "node:worker_thread
 import type { Runtime } from "../../core/runtime_interface.ts";
 import { recoverWorkingDirectory } from "../../runtime/working_directory.ts";
 import { BUSY_TIMEOUT_MS, openDatabase, sqliteProblem } from "../../sqlite/driver/connection.ts";
+import { beginGated, type GateRequest } from "../../sqlite/driver/gated_write.ts";
 import { disableAutoCheckpoint, disableCheckConstraints, prepareCheckpoint } from "../../sqlite/driver/pragmas.ts";
 import { renumberForMessages, renumberForParked, renumberForSnapshot, renumberLostRows } from "./renumber_jobs.ts";
 import type { JobContext, JobSettings } from "./job_context.ts";
@@ -35,6 +36,7 @@ export type JobResult<Name extends JobName> = ReturnType<typeof JOBS[Name]>;
 export interface Job<Name extends JobName> extends JobSettings {
   readonly name: Name;
   readonly input: JobInput<Name>;
+  readonly gate?: GateRequest | undefined;
 }
 
 export interface JobOutcome<Name extends JobName> {
@@ -56,6 +58,7 @@ export function runJob<Name extends JobName>(
   using db = openDatabase(job.dbPath, { busyTimeoutMs });
   disableCheckConstraints(db);
   disableAutoCheckpoint(db);
+  db.beginGated = () => job.gate && beginGated(db, job.gate, busyTimeoutMs);
   const context: JobContext = { ...job, db: wrap?.(db, job) ?? db, events: [] };
   const result = JOBS[job.name](context, job.input as never) as JobResult<Name>;
   return { result, events: context.events };

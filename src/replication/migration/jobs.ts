@@ -3,6 +3,7 @@ import { errorMessage } from "../../core/errors.ts";
 import type { Condition, Problems } from "../../core/problems.ts";
 import type { Runtime } from "../../core/runtime_interface.ts";
 import { BUSY_TIMEOUT_MS, sqliteProblem } from "../../sqlite/driver/connection.ts";
+import type { ReaderGate } from "../capture/reader_gate.ts";
 import type { LeaseEngine } from "../lease/context.ts";
 import type { JobSettings } from "./job_context.ts";
 import { type JobInput, type JobName, type JobResult, needsThread, runJob, runJobInThread } from "./job_thread.ts";
@@ -12,11 +13,14 @@ const BUSY_MS = 20;
 const FAILURE_RETRY_MS = 10_000;
 /** SQLite reads the whole schema for each DDL statement, so with more tables even a small database takes seconds. */
 const MAX_INLINE_TABLES = 20;
+/** These publish the node's own migration. The other jobs can write for too long to keep readers waiting. */
+const GATED_JOBS: readonly JobName[] = ["exportMigration", "acknowledgeMigration"];
 
 export interface MigrationJobsOptions {
   readonly settings: JobSettings;
   readonly runtime: Pick<Runtime, "clock" | "log" | "wrapConnection">;
   readonly problems: Problems;
+  readonly readerGate: ReaderGate;
   readonly engine: Pick<LeaseEngine, "installed">;
   /** Discards what the engine has cached about the schema and the change logs. Throws if the database is locked. */
   readonly reload: () => void;
@@ -89,13 +93,15 @@ export class MigrationJobs {
     imageBytes: number,
     onResult?: (result: JobResult<Name>) => void,
   ): Promise<void> {
-    const { settings, problems, wake, runtime: { clock, log, wrapConnection } } = this.options;
-    const job = { ...settings, name, input };
+    const { settings, problems, readerGate, wake, runtime: { clock, log, wrapConnection } } = this.options;
+    const gate = GATED_JOBS.includes(name) ? readerGate.startAttempt() : undefined;
+    const job = { ...settings, name, input, gate };
     this.current = name;
     const start = this.startedAt = clock.now();
     try {
       const isLarge = this.hasLargeSchema || needsThread([settings.dbPath, `${settings.dbPath}-wal`], imageBytes);
       const { result, events } = isLarge ? await runJobInThread(job) : runJob(job, BUSY_MS, wrapConnection);
+      if (gate !== undefined) readerGate.recordWrite();
       for (const event of events) problems.recordEvent(...event);
       log.debug("migration job completed", { job: name, ms: Math.round(clock.now() - start) });
       onResult?.(result);

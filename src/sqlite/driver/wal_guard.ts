@@ -56,7 +56,18 @@ export class ReaderWalGuard implements WalGuard {
     const reader = this.attach();
     const salt = reader && this.readSalt(reader);
     // An empty WAL cannot be reset, and a nested call is covered by the outer one.
-    if (reader === undefined || salt === undefined || reader.db.isTransaction) return () => {};
+    const read = salt === undefined ? undefined : this.beginRead();
+    if (reader === undefined || read === undefined) return () => {};
+    return () => {
+      using _read = read;
+      const saltNow = this.readSalt(reader);
+      if (saltNow !== salt && saltNow !== undefined) this.waitForCheckpoint();
+    };
+  }
+
+  beginRead(): Disposable | undefined {
+    const reader = this.attach();
+    if (reader === undefined || reader.db.isTransaction) return undefined;
     reader.db.exec("BEGIN");
     try {
       reader.read.get();
@@ -64,14 +75,7 @@ export class ReaderWalGuard implements WalGuard {
       if (reader.db.isTransaction) reader.db.exec("ROLLBACK");
       throw error;
     }
-    return () => {
-      try {
-        const saltNow = this.readSalt(reader);
-        if (saltNow !== salt && saltNow !== undefined) this.waitForCheckpoint();
-      } finally {
-        reader.db.exec("ROLLBACK");
-      }
-    };
+    return { [Symbol.dispose]: () => reader.db.exec("ROLLBACK") };
   }
 
   isWalDeleted(): boolean {

@@ -1,0 +1,71 @@
+/**
+ * Decides when Marmot's write transactions keep readers out. A migration tool's next step then waits before its first
+ * read, instead of failing at its first write. See docs/internals/schema.md#the-reader-gate.
+ */
+import type { Database } from "../../core/database_interface.ts";
+import type { Clock, OpenTransactions, Runtime } from "../../core/runtime_interface.ts";
+import { hasInternalTables } from "../../sqlite/catalog/internal_tables.ts";
+import { beginGated, type GateRequest, PATIENCE_MS } from "../../sqlite/driver/gated_write.ts";
+import { isSchemaInstalled } from "../../sqlite/install/installed_state.ts";
+import { readPendingMigration } from "../../sqlite/metadata/pending_migration.ts";
+
+/** A further step is expected for this long, unless so many commits show that the application is serving. */
+const MAX_PAUSE_MS = 15_000;
+const SERVING_COMMITS = 50;
+
+export interface ReaderGateOptions {
+  /** Returns false if readers must not be delayed. */
+  readonly isAllowed: () => boolean;
+  /** Returns true if the next write must not wait for open transactions. */
+  readonly isUrgent: () => boolean;
+}
+
+export class ReaderGate {
+  private readonly clock: Clock;
+  private readonly transactions: OpenTransactions | undefined;
+  private lastStepAt = -Infinity;
+  private commits = 0;
+  /** The time of the first attempt since the last step or gated write. */
+  private waitingSince: number | undefined;
+
+  constructor(private readonly db: Database, runtime: Runtime, private readonly options: ReaderGateOptions) {
+    this.clock = runtime.clock;
+    if (db.beginExclusive === undefined) return;
+    this.transactions = runtime.openTransactions?.(db.path);
+    // Marmot may have restarted during a series of migrations.
+    if (hasInternalTables(db) && (!isSchemaInstalled(db) || readPendingMigration(db))) this.recordStep();
+    db.beginGated = () => {
+      const request = this.startAttempt();
+      const gate = request && beginGated(db, request);
+      if (gate !== undefined) this.recordWrite();
+      return gate;
+    };
+  }
+
+  get isActive(): boolean {
+    return this.db.beginGated !== undefined && this.clock.now() < this.lastStepAt + MAX_PAUSE_MS &&
+      this.commits < SERVING_COMMITS && this.options.isAllowed();
+  }
+
+  /** Records that the application has changed its schema or its migration history. */
+  recordStep(): void {
+    [this.lastStepAt, this.commits, this.waitingSince] = [this.clock.now(), 0, undefined];
+  }
+
+  recordApplicationCommit(): void {
+    this.commits++;
+  }
+
+  /** Returns undefined if the next write needs no gate. Call `recordWrite` once it has succeeded. */
+  startAttempt(): GateRequest | undefined {
+    if (!this.isActive) return undefined;
+    const now = this.clock.now();
+    this.waitingSince ??= now;
+    const mayWait = now < this.waitingSince + PATIENCE_MS && !this.options.isUrgent();
+    return { descriptor: this.transactions?.getDescriptor?.(), mayWait };
+  }
+
+  recordWrite(): void {
+    this.waitingSince = undefined;
+  }
+}
