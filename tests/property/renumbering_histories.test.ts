@@ -416,6 +416,16 @@ test("a repeated migration's seeds are kept once, and the inserts that follow th
     await history.assertResults(["SELECT name FROM role"]);
   }));
 
+test("a repeated migration's seed is kept once although it has only a short random key", () =>
+  runHistory(1, async (history, a, b) => {
+    const migration = `CREATE TABLE site(id INTEGER PRIMARY KEY, secret); PRAGMA user_version = 2;
+      INSERT INTO site(secret) VALUES ('1' || hex(randomblob(5)))`;
+    b.alive!.kill();
+    for (const db of [history.plain, a.app, b.app]) db.exec(migration);
+    await history.cluster.run(5_000);
+    await history.assertResults(["SELECT id FROM site"]);
+  }));
+
 test("a cluster's first migration keeps the children of an insert without triggers that meets an earlier message", () =>
   runHistory(1, async (history, a, b) => {
     history.write(

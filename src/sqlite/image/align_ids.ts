@@ -190,8 +190,8 @@ export class IdAlignment {
   }
 
   /**
-   * Returns the last row of a new table that a recorded migration has inserted, whose two versions have a value in
-   * common. Undefined if no row may move.
+   * Returns the last row of a new table that a recorded migration has inserted. Its two versions have a value in common,
+   * or differ only in timestamps and random values. Undefined if no row may move.
    */
   private findLastSeedId(table: Table, image: CopiedTable): bigint | undefined {
     const [key, rows] = [id(table.key[0]!), imageTable("rows", image.name)];
@@ -203,9 +203,10 @@ export class IdAlignment {
     const common = columns.map(({ name, initial }) =>
       `(r.${name} = t.${name} AND t.${name} COLLATE BINARY IS NOT (${initial}))`
     );
+    const alike = columns.map(({ name }) => `(r.${name} IS t.${name} OR ${looksGeneratedSql(`t.${name}`)})`);
     return this.db.prepare(
       `SELECT ifnull(max(t.${key}), 0) FROM ${rows} AS r CROSS JOIN main.${id(table.name)} AS t USING (${key})
-      WHERE 1 IN (${common.join()})`,
+      WHERE 1 IN (${common.join()}) OR 0 NOT IN (${alike.join()})`,
     ).get()![0] as bigint;
   }
 
@@ -234,6 +235,12 @@ export class IdAlignment {
       .map((row) => lastId === undefined ? logged.get(row[index])! : row)
       .filter((row) => !this.joined.has(nameRow(table, row[index] as bigint)));
   }
+}
+
+/** Returns SQL that is true for a blob, a date, or a long number or word with digits. */
+function looksGeneratedSql(value: string): string {
+  const isToken = `length(${value}) >= 10 AND ${value} GLOB '*[0-9]*' AND ${value} NOT GLOB '*[ @]*'`;
+  return `ifnull(typeof(${value}) = 'blob' OR ${value} GLOB '[0-9]???-??-??*' OR (${isToken}), 0)`;
 }
 
 function nameRow({ name }: Table, rowId: bigint): string {

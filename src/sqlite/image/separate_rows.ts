@@ -25,7 +25,7 @@ const TIME = /^(\d{4}-\d\d-\d\d([T ]\d[\d:. +-]*(Z|UTC)?)?|\d\d:\d\d:\d\d|([12]\
  * Matches a UUID, a random key or a hash. When in doubt, a value is no token: a seed that is kept twice is reported and
  * easy to delete, whereas the children of a merged row belong to another.
  */
-const TOKEN = /^([\da-fA-F-]{16,}|(?=\D*\d)[\w+/=-]{20,}|\w*\$[\w+/=$.-]{20,})$/;
+const TOKEN = /^([\da-fA-F-]{16,}|(?=\D*\d)[\w+/=-]{20,}|[\w:]*\$[\w+/=$.,-]{20,})$/;
 const MAX_TOKEN_BYTES = 64;
 
 /** A row that precedes this node's pending entries. Its values are in the order of the local columns. */
