@@ -10,7 +10,7 @@ import { ClusterPlanStore } from "../broker/server/cluster_topology.ts";
 import { getBrokerFiles } from "../broker/server/files.ts";
 import { writeFileAtomic } from "../runtime/atomic_file.ts";
 import { type MemberFile, retireMemberFile } from "../state/membership_file.ts";
-import { computeBrokerId } from "../state/takeover_files.ts";
+import { computeBrokerId, REPLACED_CLUSTER_FILE } from "../state/takeover_files.ts";
 import { KEY_FILE } from "./join_by_invitation.ts";
 import { AUTHORITY_FILE } from "./known_gateways.ts";
 
@@ -32,6 +32,7 @@ export function planMemberTakeover(folder: string, member: MemberFile): Takeover
         // These remain from a cluster that never formed, or from a broker that the node ran before it joined.
         new ClusterPlanStore(folder).clear();
         rmSync(files.folder, { recursive: true, force: true });
+        rmSync(join(folder, REPLACED_CLUSTER_FILE), { force: true });
         writeFileAtomic(files.credentials, readFileSync(join(folder, KEY_FILE)));
         retireMemberFile(folder, computeBrokerId(authority));
       }),

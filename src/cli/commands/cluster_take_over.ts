@@ -21,7 +21,7 @@ import {
 } from "../../state/data_directory.ts";
 import { readMemberFile } from "../../state/membership_file.ts";
 import { listStartedAuxiliaries } from "../../state/site_file.ts";
-import { readReplacedBroker } from "../../state/takeover_files.ts";
+import { readReplacedBroker, recordReplacedCluster } from "../../state/takeover_files.ts";
 import { type CommandContext, openStore } from "./context.ts";
 import { formatTime } from "../../core/format.ts";
 import { loadBackup } from "../../app/parts.ts";
@@ -65,12 +65,19 @@ export async function takeOver(context: CommandContext, force: boolean): Promise
   try {
     if (!force) throw takeoverError(describeLoss(takeover.peerNames, clustered === undefined ? place : undefined));
     await takeover.execute();
+    if (clustered !== undefined) recordReplacedCluster(folder);
   } finally {
     lock.release();
   }
   if (clustered === undefined) return await finishMemberTakeover(context, place);
-  return `This node's broker is now standalone and has kept its data. Restart Marmot on ${dbPath}. Nodes that know ` +
+  const summary =
+    `This node's broker is now standalone and has kept its data. Restart Marmot on ${dbPath}. Nodes that know ` +
     "this node will reconnect automatically. Use `marmot invite` to add new nodes.";
+  if (!hasCommandStore(context.effective)) return summary;
+  const notes = await openStore(context)
+    .then((store) => compareAllWithBackup(place, store, AbortSignal.timeout(STORE_TIMEOUT_MS)))
+    .catch((error) => [`Warning: ${errorMessage(error)}`]);
+  return [summary, ...notes].join("\n");
 }
 
 /** The node could not read the keys and records that root would write. */
@@ -117,11 +124,16 @@ async function finishMemberTakeover(context: CommandContext, place: NodePlace): 
 /** Tells the old machine of the takeover, and returns notes about the backup. */
 async function informStore(context: CommandContext, place: NodePlace): Promise<string[]> {
   if (!hasCommandStore(context.effective)) return ["This node has no --store. Add it to the command to have a backup."];
-  const { announceTakeover, openAuxiliaryStore } = await loadBackup();
+  const { announceTakeover } = await loadBackup();
   const [store, signal] = [await openStore(context), AbortSignal.timeout(STORE_TIMEOUT_MS)];
   const { cluster, node } = readProgress(place.dbPath);
   const writer = { node, location: formatLeaseHolder(place) };
   await announceTakeover(store, cluster, readReplacedBroker(place.folder)!, writer, signal);
+  return await compareAllWithBackup(place, store, signal);
+}
+
+async function compareAllWithBackup(place: NodePlace, store: Store, signal: AbortSignal): Promise<string[]> {
+  const { openAuxiliaryStore } = await loadBackup();
   const auxiliaries = listStartedAuxiliaries(place.dbPath).map(({ name, dbPath }) =>
     compareWithBackup(dbPath, openAuxiliaryStore(store, name), signal)
   );

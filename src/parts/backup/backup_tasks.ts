@@ -17,7 +17,7 @@ import { Notifier, runTask } from "../../core/task_runner.ts";
 import { readBackupFile } from "../../state/backup_file.ts";
 import { formatLeaseHolder } from "../../state/data_directory.ts";
 import { resolveDatabasePaths } from "../../state/database_paths.ts";
-import { readReplacedBroker } from "../../state/takeover_files.ts";
+import { readLastTakeover } from "../../state/takeover_files.ts";
 import { readPreviousEnd } from "../../node/stream_recovery.ts";
 import { pollUntil, retryBroker } from "../../core/retry.ts";
 import { runSnapshotScheduler } from "./snapshot/backup_scheduler.ts";
@@ -55,7 +55,7 @@ export class BackupTasks {
       registry: broker.registry,
       runtime: node.runtime,
       location: formatLeaseHolder(node.place),
-      replacedBroker: readReplacedBroker(resolveDatabasePaths(node.site.main).folder),
+      replacedBroker: readLastTakeover(resolveDatabasePaths(node.site.main).folder),
       clusterId: () => readDatabaseClusterId(node.dbPath) ?? "unknown",
       nodeId: () => node.status().id,
       onTakeover: () => requestSnapshot(broker.registry),

@@ -33,7 +33,7 @@ export interface FenceContext {
   readonly runtime: Pick<Runtime, "clock" | "log" | "random">;
   /** Host name and database path. */
   readonly location: string;
-  /** The ID of the standalone broker from which this node has taken over. Its registry knew the earlier writers. */
+  /** The ID of the broker or cluster from which this node has taken over. Its registry knew the earlier writers. */
   readonly replacedBroker?: string | undefined;
   clusterId(): string;
   nodeId(): string;

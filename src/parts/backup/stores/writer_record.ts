@@ -27,7 +27,7 @@ const recordSchema = v.object({
   idle: v.optional(v.boolean()),
   /** The archive's watermark, which would otherwise cost an idle cluster a second write. */
   watermark: v.optional(v.object({ time: v.number(), positions: v.pipe(v.array(v.number()), v.readonly()) })),
-  /** The IDs of the standalone brokers from which a member has taken over. Their nodes must stop. */
+  /** The IDs of the brokers and clusters from which a node has taken over. A standalone broker's node must stop. */
   replacedBrokers: v.optional(v.array(v.string())),
 });
 
