@@ -1,11 +1,20 @@
-/** Lists the copies that hold changes which a resync has set aside, until the operator removes them. */
-import { statSync } from "node:fs";
+/** Lists the copies that hold rows which Marmot has set aside, until the operator removes them. */
+import { existsSync, readdirSync, statSync } from "node:fs";
 import { join, relative } from "node:path";
 import type { Problem } from "../core/problems.ts";
 import { appendDurably } from "../runtime/atomic_file.ts";
 import { readIfExists } from "../runtime/files.ts";
 
 const LIST_FILE = "set-aside";
+/** Matches the names under which rewinds, migrations, replaced files and a change of cluster keep rows. */
+const COPY_NAME =
+  /^(rewound\.jsonl|discarded-migration\.db|(own|local)-tables-\d+\.db|replaced-\w{6}|previous-cluster-\d+)$/;
+
+/** Lists the files and folders in a data directory that may have rows which the database lacks. */
+export function listCopies(folder: string): string[] {
+  const names = existsSync(folder) ? readdirSync(folder) : [];
+  return names.filter((name) => COPY_NAME.test(name)).sort().map((name) => join(folder, name));
+}
 
 export function recordSetAside(folder: string, copy: string): void {
   appendDurably(join(folder, LIST_FILE), `${relative(folder, copy)}\n`);

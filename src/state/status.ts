@@ -46,7 +46,7 @@ import { writeFileAtomic } from "../runtime/atomic_file.ts";
 import { isAlone } from "./alone_marker.ts";
 import { BACKUP_STOP_REASONS, type BackupStop, findBackupStop, readBackupFile } from "./backup_file.ts";
 import { readRedundancy, type Redundancy } from "./redundancy_file.ts";
-import { listSetAside } from "./set_aside.ts";
+import { listCopies, listSetAside } from "./set_aside.ts";
 import { readStartupStep } from "./startup.ts";
 import { type ContestedColumn, readContestedColumns } from "../sqlite/metadata/contested_columns.ts";
 import { includeDebts } from "../sqlite/changelog/sum_debts.ts";
@@ -167,6 +167,8 @@ export interface StatusReport {
   readonly conflicts?: ConflictCounts;
   /** Absent if there are none. */
   readonly contested?: readonly ContestedColumn[];
+  /** The files and folders in which Marmot has kept replaced rows. Absent if there are none. */
+  readonly copies?: readonly string[];
   /** The time up to which the cluster's backup has every change, as far as this node knows, in ISO 8601 format. */
   readonly restorableUntil?: string | undefined;
   /** Present while Marmot runs, and the backup does not receive new changes. */
@@ -322,6 +324,7 @@ function buildReport<T>(
   const [stored, extra] = readStoredStatus(place, busyTimeoutMs, count, (db) => readExtra(db, last?.shards ?? []));
   const isCurrent = running && last !== undefined && last.ended !== true;
   const starting = isCurrent ? undefined : readStartupStep(place);
+  const copies = listCopies(place.folder);
   const backup = readBackupFile(place);
   const backupStop = isCurrent && findBackupStop(backup, last.problems ?? []);
   const redundancy = isCurrent && last.connected && !last.problems?.some(isBrokerOutage) &&
@@ -349,6 +352,7 @@ function buildReport<T>(
     largeIds: stored.largeIds,
     conflicts: stored.conflicts,
     ...stored.contested?.length && { contested: stored.contested },
+    ...copies.length > 0 && { copies },
     restorableUntil: backup?.restorableUntil,
     ...backupStop && { backupStop },
     restored: stored.restored,
@@ -531,6 +535,7 @@ export function formatStatus(report: StatusReport, main?: StatusReport): string 
   for (const { table, changes, reason } of report.parked) {
     lines.push(`parked     ${table}: ${changes} changes${since("table", table, reason)}: ${reason}`);
   }
+  for (const copy of report.copies ?? []) lines.push(`copy       ${copy}: delete it once you need none of its rows`);
   for (const { table, next } of report.largeIds ?? []) {
     lines.push(
       `ids        ${table}: next ID is ${next}; clients that use 32-bit integers cannot read IDs above ${2 ** 31 - 1}`,

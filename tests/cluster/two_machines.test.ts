@@ -271,6 +271,7 @@ const loseFirst: Scenario = async (deployment, first, second) => {
   await deployment.join(second, first);
   const kept = join(first.folder, "app.db-marmot/previous-cluster-1/app.db");
   assert.deepEqual(lost.filter((title) => !listTitles(kept).includes(title)), []);
+  await first.run("marmot status app.db | grep '^copy .*previous-cluster-1'");
   await deployment.assertAllComplete(second, first);
   // A sidecar assigns no ID near those of the lost rows. A site's IDs are consecutive.
   const [highest, highestLost] = [databaseOf(second), kept].map((path) => Math.max(...readIssues(path).keys()));

@@ -9,6 +9,7 @@ import { decideSchema } from "../../src/schema/admin.ts";
 import { clearChangeLogs } from "../../src/sqlite/changelog/change_log.ts";
 import { openDatabase } from "../../src/sqlite/driver/connection.ts";
 import { recordGap } from "../../src/sqlite/metadata/capture_gaps.ts";
+import { formatStatus, readStatus } from "../../src/state/status.ts";
 import { purgeStream } from "../harness/nats.ts";
 import { HISTORY, migrateOnce, startSidecars } from "../harness/upgrading_cluster.ts";
 
@@ -78,6 +79,7 @@ test("inserts around a rebuild are all kept with their children, and a replaced 
   const logged = (await listConflicts(b.path, {})).map(({ table, kind }) => `${table} ${kind}`);
   assert.deepEqual(logged.filter((entry) => !entry.endsWith("renumbered")), ["account update/update"]);
   assert.ok(logged.includes("account renumbered"), String(logged));
+  assert.match(formatStatus(await readStatus(b.path)), /^copy +\S+discarded-migration\.db: /m);
 });
 
 test("references follow a renumbered row through a shared ID and through composite keys", async () => {
