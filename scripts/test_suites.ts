@@ -212,6 +212,7 @@ export const EXECUTABLE_TESTS: Readonly<Record<string, Names>> = {
     "cluster/machine_replacement",
     "cluster/site_recovery",
     "cluster/slow_machine",
+    "cluster/take_over_backup",
     "cluster/tutorial",
     "cluster/two_machines",
     "cluster/witness",
