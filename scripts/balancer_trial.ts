@@ -1,4 +1,4 @@
-/** Measures one row of the table in docs/plain/production.md. It needs root and Python 3.14. */
+/** Measures one row of the balancer's table in docs/reference/applications.md. It needs root and Python 3.14. */
 import { readFileSync, writeFileSync } from "node:fs";
 import { loadavg } from "node:os";
 import { join } from "node:path";
@@ -64,7 +64,8 @@ async function waitForSuccess(program: Program): Promise<void> {
 }
 
 async function startMarmot(node: Machine, flags = ""): Promise<Program> {
-  const config = blocksOf(readDocument("docs/plain/production.md"), "toml")[0]!.join("\n");
+  const config = blocksOf(readDocument("docs/plain/production.md"), "toml")[0]!
+    .filter((line) => !line.startsWith("store")).join("\n");
   writeFileSync(join(node.folder, "shop.toml"), config.replaceAll("/srv/shop", node.folder));
   writeFileSync(join(node.folder, "token"), token, { mode: 0o600 });
   const options = `--config shop.toml ${flags}`;

@@ -2,7 +2,7 @@
  * Follows the guides on booted machines under traffic, with dist/marmot. No confirmed write may be lost, and no planned
  * step may fail a request. It needs root, and Debian's debootstrap, systemd-container and iproute2.
  *
- *     deno task test:production [production|compose|php]...
+ *     deno task test:production [production|sidecar|compose|php]...
  */
 import { mkdirSync, writeFileSync } from "node:fs";
 import { homedir } from "node:os";
@@ -12,10 +12,14 @@ import { BootedNetwork, prepareSystem, runOnHost } from "../tests/harness/rehear
 import { rehearseCompose } from "../tests/harness/rehearsal/compose.ts";
 import { rehearsePhp } from "../tests/harness/rehearsal/php.ts";
 import { rehearseProduction } from "../tests/harness/rehearsal/production.ts";
+import { rehearseSidecar } from "../tests/harness/rehearsal/sidecar.ts";
 import { PROJECT } from "../tests/harness/runtime.ts";
 import { tempFolder } from "../tests/harness/tmp.ts";
 
-const REHEARSALS = new Map([["production", rehearseProduction], ["compose", rehearseCompose], ["php", rehearsePhp]]);
+const REHEARSALS = new Map([["production", rehearseProduction], ["sidecar", rehearseSidecar], [
+  "compose",
+  rehearseCompose,
+], ["php", rehearsePhp]]);
 const SYSTEM = join(homedir(), ".cache", "marmot-rehearsal");
 const JOURNALS = join(PROJECT, ".test-results", "journals");
 
@@ -38,7 +42,7 @@ async function rehearse(name: string): Promise<void> {
 
 const names = process.argv.length > 2 ? process.argv.slice(2) : [...REHEARSALS.keys()];
 if (process.getuid?.() !== 0 || !names.every((name) => REHEARSALS.has(name))) {
-  console.error("Usage, as root: deno task test:production [production|compose|php]...");
+  console.error("Usage, as root: deno task test:production [production|sidecar|compose|php]...");
   process.exit(2);
 }
 await prepareSystem(SYSTEM);

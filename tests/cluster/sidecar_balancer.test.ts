@@ -29,7 +29,10 @@ function install({ folder }: Machine, name: string): void {
   const [configuration] = blocksOf(readDocument("docs/plain/production.md"), "toml");
   mkdirSync(join(folder, "current"));
   writeFileSync(join(folder, "current/start"), APPLICATION.replace("NAME", name), { mode: 0o755 });
-  writeFileSync(join(folder, "shop.toml"), configuration!.join("\n").replaceAll("/srv/shop", folder));
+  const store = join(folder, "..", "store");
+  mkdirSync(store, { recursive: true });
+  const options = configuration!.join("\n").replaceAll("/srv/shop", folder).replace("/mnt/backup/shop", store);
+  writeFileSync(join(folder, "shop.toml"), options);
   writeFileSync(join(folder, "token"), TOKEN, { mode: 0o600 });
 }
 

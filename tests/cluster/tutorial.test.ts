@@ -152,27 +152,25 @@ test(
   },
 );
 
-test("the README's command serves an existing site, and the guide's put it on further machines", async (context) => {
+test("the README's command serves the sample site in a checkout, and a further machine joins it", async (context) => {
   if (!await canRun(context)) return;
   // A third machine would only repeat the second's command, and then form a broker cluster, as the tutorial does.
   await using machines = await startMachines(2);
   const [first, second] = machines.all as [Machine, Machine];
-  const chapter = readSection("docs/site/data.md", "Put a site on three machines");
-  const page = readPage(chapter.replaceAll("10.0.0.2", second.address).replaceAll("10.0.0.3", first.address));
+  for (const machine of machines.all) await machine.run("mkdir examples", "mv *.py examples");
+  const page = readPage(readSection("README.md", "Run a site"));
   const run = page.next();
-  assert.deepEqual(readPage(readSection("README.md", "Run a site")).commands, [run]);
-  await (await startSite(first, [run[0]!.split(" -- ")[1]!])).stop();
   await using _first = await startSite(first, run);
-  const [invite] = page.next();
-  const joining = page.next();
+  const joining = run.map((line) => line.replace(" --create", "").replace(" -- ", " --join invitation -- "));
   // A rejected attempt must not use up the invitation, here one for a single node.
-  const hint = await first.run(`{ ${invite!.replace("--uses 2", "--uses 1")}; } 2>&1`);
-  assert.ok(hint.includes(`# ${run[0]!.replace(" -- ", " --join INVITATION -- ")}\n`), hint);
+  const hint = await first.run("{ marmot invite app.db > invitation; } 2>&1");
+  assert.ok(hint.includes(`# ${joining[0]!.replace("invitation", "INVITATION")}\n`), hint);
   copyFileSync(join(first.folder, "invitation"), join(second.folder, "invitation"));
   await using mistyped = await second.spawn(joining[0]!.replace("app.db", "ap.db"));
   assert.equal((await mistyped.exited).code, EXIT.refused, mistyped.output);
   await using _second = await startSite(second, joining);
-  assert.equal(await first.run(...page.next()), page.output());
+  assert.equal(await first.run(`curl -d title=Hello ${second.address}:8080`), "#1 Hello");
+  assert.equal(await first.run(`curl -d title=Again ${first.address}:8080`), "#2 Again");
   assert.deepEqual(second.query("PRAGMA journal_mode"), ["wal"]);
   assert.deepEqual([page.commands, page.outputs], [[], []]);
 });

@@ -23,6 +23,8 @@ export function readSection(name: string, heading: string): string {
 export function readProductionGuide(): string {
   return [
     readDocument("docs/site/production.md"),
+    readSection("docs/site/requests.md", "Run cron jobs and workers"),
+    readSection("docs/operate/recover.md", "Make a staging copy"),
     readSection("docs/site/deploy.md", "Deploy with a migration"),
     readSection("docs/operate/machines.md", "Replace or retire a machine"),
   ].join("\n");

@@ -2,7 +2,8 @@
 import assert from "node:assert/strict";
 import { readDocument } from "../documents.ts";
 import type { BootedNetwork } from "./booted_machines.ts";
-import { install, quote, START } from "./production.ts";
+import { quoteBlock } from "./guide_steps.ts";
+import { install, START } from "./production.ts";
 import { Traffic } from "./traffic.ts";
 
 const RECIPE = readDocument("docs/site/recipes.md").split("## nginx and PHP-FPM")[1]!;
@@ -21,7 +22,7 @@ export async function rehearsePhp(network: BootedNetwork): Promise<void> {
   for (const [release, code] of [[1, TRACKER], [2, "<?php syntax error"]] as const) {
     await machine.write(`/srv/shop/releases/${release}/public/index.php`, code);
     for (const [name, language] of Object.entries({ "start": "bash", "php-fpm.conf": "ini", "nginx.conf": "nginx" })) {
-      await machine.write(`/srv/shop/releases/${release}/${name}`, quote(language, name, RECIPE));
+      await machine.write(`/srv/shop/releases/${release}/${name}`, quoteBlock(RECIPE, language, name));
     }
   }
   const run = (script: string) => machine.run(script, "shop");

@@ -1,24 +1,30 @@
 /** Follows docs/site/production.md on booted machines, with its commands and the packaged units. */
 import assert from "node:assert/strict";
-import { quoteShellWord } from "../../../src/core/format.ts";
-import { blocksOf, readDocument, readProductionGuide } from "../documents.ts";
+import { readDocument, readProductionGuide } from "../documents.ts";
 import { type ProgramResult, runProgram } from "../process.ts";
 import type { BootedMachine, BootedNetwork } from "./booted_machines.ts";
-import { Traffic } from "./traffic.ts";
+import {
+  installMarmot,
+  joinMachines,
+  MOUNT_STORE,
+  quoteBlock,
+  quoteInline,
+  startBalancer,
+  waitForBrokers,
+} from "./guide_steps.ts";
+import type { Traffic } from "./traffic.ts";
 
 const GUIDE = readProductionGuide();
-const MOUNT_STORE = "mount --bind /shared/backup /mnt/backup";
 const SQLITE = "sqlite3 -cmd '.timeout 20000' app.db";
-export const START = /`sudo (systemctl enable .*?)`/.exec(GUIDE)![1]!;
+export const START = quote("sh", "systemctl enable");
 
-/** Returns the code block that contains `text`. */
-export function quote(language: string, text: string, page = GUIDE): string {
-  const block = blocksOf(page, language).map((lines) => lines.join("\n")).find((code) => code.includes(text));
-  return block ?? assert.fail(`The guide has no ${language} block with ${text}.`);
+function quote(language: string, text: string): string {
+  return quoteBlock(GUIDE, language, text);
 }
 
 /** Installs Marmot and three releases, of which the second cannot start. */
 export async function install(machine: BootedMachine): Promise<BootedMachine> {
+  await installMarmot(GUIDE, machine);
   for (const release of [1, 2, 3]) {
     const tracker = readDocument("examples/tracker.py").replace("<title>Issues", `<title>Release ${release}`);
     const files = {
@@ -34,33 +40,9 @@ export async function install(machine: BootedMachine): Promise<BootedMachine> {
       await machine.write(`/srv/shop/releases/${release}/${name}`, text);
     }
   }
-  await machine.write("/etc/marmot/shop.toml", `${quote("toml", "db_path")}\nreplace_after = "60s"`);
-  await machine.run(`ln -s /shared/dist/marmot /usr/local/bin/; cp /shared/packaging/*.service /etc/systemd/system/
-    useradd --home-dir /srv/shop shop; ln -s releases/1 /srv/shop/current; chown -R shop: /srv/shop
-    mkdir /mnt/backup; install -d -o shop /shared/backup/shop /shared/jobs`);
+  await machine.run("cp /shared/packaging/marmot-{worker,cron}@.service /etc/systemd/system/");
+  await machine.run("install -d -o shop /shared/jobs");
   return machine;
-}
-
-async function join(inviter: BootedMachine, machines: readonly BootedMachine[]): Promise<void> {
-  const invitation = await inviter.run(`${quote("sh", "marmot invite")}; cat invitation`, "shop");
-  for (const machine of machines) {
-    await machine.run(`echo ${quoteShellWord(invitation)} > invitation`, "shop");
-    await machine.run(`echo '${quote("ini", "JOIN")}' >> /etc/marmot/shop.env; ${MOUNT_STORE}; ${START}`);
-  }
-  await waitForBrokers(inviter);
-}
-
-function waitForBrokers(machine: BootedMachine): Promise<void> {
-  return machine.until("[ $(marmot nodes app.db | grep -c ' running .* complete$') = 3 ]", "shop");
-}
-
-async function startBalancer(machine: BootedMachine): Promise<Traffic> {
-  await machine.write("/etc/haproxy/haproxy.cfg", quote("haproxy", "listen"));
-  await machine.run(`openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=localhost -keyout key.pem -out cert.pem
-    cat cert.pem key.pem > /etc/haproxy/shop.pem
-    systemd-run --unit balancer haproxy -W -n 500 -f /etc/haproxy/haproxy.cfg`);
-  await machine.until("curl -f --cacert cert.pem https://localhost");
-  return new Traffic(machine, "SSL_CERT_FILE=cert.pem python3 /shared/traffic.py https://localhost");
 }
 
 function deploy(machines: readonly BootedMachine[], old: string, next: string): Promise<ProgramResult> {
@@ -99,6 +81,7 @@ async function lockDuringJob(a: BootedMachine, b: BootedMachine): Promise<void> 
 
 async function rehearseStaging(production: BootedMachine, staging: BootedMachine, traffic: Traffic): Promise<void> {
   await production.run(`${quote("sh", "--restore")}\n${quote("sh", "staging")}\nmv staging /shared/jobs/`, "shop");
+  await staging.run("umount /mnt/backup");
   await staging.run(`mv /shared/jobs/staging/* /srv/shop/; mv /srv/shop/shop.toml /etc/marmot/; ${START}`);
   await traffic.checkCopy((script) => staging.run(script, "shop"));
   await staging.run("curl -f -d title=staging 127.0.0.1:8080");
@@ -109,11 +92,15 @@ async function rehearseStaging(production: BootedMachine, staging: BootedMachine
 export async function rehearseProduction(network: BootedNetwork): Promise<void> {
   const add = async (number: number) => await install(await network.add(number));
   const [a, b, c, spare] = [await add(1), await add(2), await add(3), await add(4)];
-  await a.run(`${SQLITE} 'PRAGMA journal_mode = WAL'`, "shop");
-  await a.run(`${MOUNT_STORE}; ${START}`);
+  await a.run(quoteInline(GUIDE, "touch"), "shop");
+  await a.run(START);
   const balancer = await network.add(9);
-  const traffic = await startBalancer(balancer);
-  await traffic.during("planned", "adding two machines", () => join(a, [b, c]));
+  await balancer.write("/etc/haproxy/haproxy.cfg", quote("haproxy", "listen"));
+  const traffic = await startBalancer(balancer, quoteInline(GUIDE, "systemctl restart"));
+  await traffic.during("planned", "adding two machines", async () => {
+    await joinMachines(GUIDE, a, [b, c]);
+    await waitForBrokers(a);
+  });
   await a.run(quote("sh", "--restore"), "shop");
   assert.equal(await a.run("stat -c %a /srv/shop/uploads/1"), "644");
   for (const machine of [a, b, c]) await machine.run("systemctl enable --now marmot-{worker,cron}@shop");
@@ -133,8 +120,9 @@ export async function rehearseProduction(network: BootedNetwork): Promise<void> 
   const node = await a.run("journalctl -u marmot-site@shop | grep -Po -m 1 ' capturing node=\\K\\w{8}'");
   await traffic.during("unplanned", "losing the first machine", () => a.cutPower());
   await traffic.during("planned", "replacing it", async () => {
-    await join(b, [spare]);
+    await joinMachines(GUIDE, b, [spare]);
     await b.run(quote("sh", "marmot forget").replace("NODE", node), "shop");
+    await waitForBrokers(b);
   });
   await balancer.run(`curl -f -d title=replaced ${spare.address}:8080`);
   await b.run("marmot verify app.db", "shop");

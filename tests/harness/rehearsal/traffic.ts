@@ -4,6 +4,8 @@ import process from "node:process";
 import { startProgram } from "../process.ts";
 import type { BootedMachine } from "./booted_machines.ts";
 
+const HAS_UPLOAD = "readfile('uploads/' || number) || '' = title";
+
 interface Visit {
   readonly status: number;
   readonly text: string;
@@ -39,9 +41,12 @@ export class Traffic {
     if (kind === "planned" && failed.length > 0) this.failedSteps.push(name);
   }
 
-  /** @param run runs a shell script in a node's directory */
-  async checkCopy(run: (script: string) => Promise<string>): Promise<void> {
-    const query = "SELECT '#' || number || ' ' || title FROM issue WHERE readfile('uploads/' || number) || '' = title";
+  /**
+   * @param run runs a shell script in a node's directory
+   * @param condition selects the issues that are stored whole
+   */
+  async checkCopy(run: (script: string) => Promise<string>, condition = HAS_UPLOAD): Promise<void> {
+    const query = `SELECT '#' || number || ' ' || title FROM issue WHERE ${condition}`;
     const stored = new Set((await run(`sqlite3 -cmd '.timeout 20000' app.db "${query}"`)).split("\n"));
     assert.deepEqual(this.confirmed.filter((issue) => !stored.has(issue)), [], "confirmed issues or files are missing");
   }
