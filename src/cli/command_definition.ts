@@ -61,6 +61,8 @@ export interface CommandDefinition<Options extends CommandOptions = CommandOptio
   /** At most 64 characters, so that the overview fits in 80 columns. */
   readonly description: string;
   readonly group: keyof typeof COMMAND_GROUPS;
+  /** Few clusters need the command, so only `--help --all` and the reference list it. */
+  readonly advanced?: true;
   /** The configuration options that the command uses, besides the common ones. Any other flag causes a warning. */
   readonly settings?: readonly SettingGroup[];
   /** The usage line after the command's name. Its lowercase words are completed by the shell. */

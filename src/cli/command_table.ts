@@ -219,6 +219,7 @@ Examples:
   clone: defineCommand({
     description: "copy this database for use by another node",
     group: "nodes",
+    advanced: true,
     settings: BROKER_SETTINGS,
     usage: "--db-path FILE --to FILE [options]",
     options: { to: value("FILE", "path of the new database") },
@@ -238,6 +239,7 @@ Example:
   "join-command": defineCommand({
     description: "print the commands that add a node without an invitation",
     group: "nodes",
+    advanced: true,
     settings: [SETTINGS.connection, SETTINGS.shared],
     async run(_, flags) {
       const { effective, dbPath } = await loadMainContext(flags);
@@ -322,7 +324,7 @@ Examples:
   }),
 
   status: defineCommand({
-    description: "show the node, its shards, pending changes and active problems",
+    description: "show the node's progress, pending changes and active problems",
     group: "monitoring",
     settings: [SETTINGS.checks],
     options: {
@@ -573,6 +575,7 @@ Examples:
   keyless: defineCommand({
     description: "list tables without a primary key, or start replicating them",
     group: "tables",
+    advanced: true,
     settings: [...BROKER_SETTINGS, SETTINGS.filter],
     usage: "--db-path FILE [options] [replicate]",
     notes: `

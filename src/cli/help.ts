@@ -21,11 +21,12 @@ Or run a web site without conflicts; on further machines, add --join INVITATION:
 
 const HELP_COLUMNS = 80;
 
-/** Returns the output of `marmot --help`. `--help --all` also shows the options. */
+/** Returns the output of `marmot --help`. `--help --all` also shows the advanced commands and the options. */
 export function formatOverview(commands: Readonly<Record<string, CommandDefinition>>): string {
-  const width = Math.max(...Object.keys(commands).map(({ length }) => length));
+  const listed = Object.entries(commands).filter(([, { advanced }]) => !advanced);
+  const width = Math.max(...listed.map(([name]) => name.length));
   const groups = Object.entries(COMMAND_GROUPS).map(([id, heading]) => {
-    const members = Object.entries(commands).filter(([, { group }]) => group === id);
+    const members = listed.filter(([, { group }]) => group === id);
     return [`${heading}:`, ...members.map(([name, { description }]) => `  ${name.padEnd(width)}  ${description}`)];
   });
   return `Usage: marmot ${USAGE}
@@ -38,7 +39,7 @@ ${START_HELP}
 ${groups.map((lines) => lines.join("\n")).join("\n\n")}
 
 marmot COMMAND --help    show a command's options and examples
-marmot --help --all      show all options and the exit codes
+marmot --help --all      show all commands, options and exit codes
 `;
 }
 

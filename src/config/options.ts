@@ -372,8 +372,8 @@ export const configSchema = v.object({
     group: SNAPSHOTS,
     node: true,
     help:
-      "take a snapshot at this interval if rows changed. While no snapshot option is set, a database that changes " +
-      "little gets only one a day; pass 1h to get one every hour. Without a store, the broker keeps the last two",
+      "how often to check whether a snapshot is due. If any snapshot option is set, each interval with changes gets " +
+      "one; otherwise a database that changes little gets one a day. Without a store, the broker keeps the last two",
   }),
   snapshotKeep: option(wholeNumber(1, MAX_SNAPSHOTS, DEFAULT_SNAPSHOTS), {
     group: SNAPSHOTS,

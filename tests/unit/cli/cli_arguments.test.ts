@@ -55,11 +55,13 @@ test("every option except secrets has a flag", () => {
   for (const code of Object.values(EXIT)) assert.match(text, new RegExp(`^  ${code}  \\w`, "m"));
 });
 
-test("both forms of the help list every command under its task, and the short one fits in 80 columns", () => {
+test("the help groups the commands, and its short form omits the advanced ones and fits in 80 columns", () => {
   const short = String(parse("--help").text);
   assert.deepEqual(short.split("\n").filter(({ length }) => length > 80), []);
+  assert.doesNotMatch(short, /shard|leaf|keyless|clone|join-command/);
   for (const text of [short, String(parse("--help", "--all").text)]) {
     for (const [name, { group }] of Object.entries(COMMANDS)) {
+      if (text === short && ["clone", "join-command", "keyless"].includes(name)) continue;
       const section = text.split("\n\n").find((lines) => lines.startsWith(`${COMMAND_GROUPS[group]}:\n`)) ?? "";
       assert.match(section, new RegExp(`^  ${name} `, "m"));
     }
