@@ -1,4 +1,4 @@
-/** Runs the commands in docs/operate/machines.md, with one directory standing in for each machine. */
+/** Runs the commands for each topology in the manual, with one directory standing in for each machine. */
 import assert from "node:assert/strict";
 import { copyFileSync, mkdirSync, writeFileSync } from "node:fs";
 import { rm } from "node:fs/promises";
@@ -12,9 +12,8 @@ import { startProgram } from "../harness/process.ts";
 import { soakOnly } from "../harness/soak.ts";
 import { type TempFolder, tempFolder } from "../harness/tmp.ts";
 
-const GUIDE = ["machines", "external-nats", "two-machines"].map((page) => readDocument(`docs/operate/${page}.md`)).join(
-  "\n",
-);
+const GUIDE = ["operate/machines", "operate/two-machines", "reference/topologies"]
+  .map((page) => readDocument(`docs/${page}.md`)).join("\n");
 
 /** Returns the lines of each code block in a section of the guide. */
 function readSectionBlocks(heading: string, language?: string): string[][] {
@@ -101,10 +100,10 @@ soakOnly(test)(
   },
 );
 
-test("the three-machine example uses valid flags and configures both peers", async () => {
+test("the manual cluster's example uses valid flags and configures both peers", async () => {
   await using folder = await tempFolder();
   writeFileSync(folder.file("cluster-secret"), "0123456789abcdef");
-  const [block] = readSectionBlocks("Three machines") as [string[]];
+  const [block] = readSectionBlocks("Manual clusters") as [string[]];
   const output = await runLines([...block.slice(0, -1), block.at(-1)!.replace("marmot", "marmot config")], folder.path);
   assert.match(output, /^cluster_peers = \[ "10\.0\.0\.2:6222", "10\.0\.0\.3:6222" \]/m);
 });

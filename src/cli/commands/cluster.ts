@@ -155,7 +155,7 @@ function lostRequestError(): MarmotError {
 function staticClusterError(action: ClusterRequest["action"]): MarmotError {
   return new MarmotError(
     `Cannot ${action} the cluster: its brokers are configured statically with --cluster-peers. ` +
-      "To return to a single broker, see docs/operate/machines.md.",
+      "To return to a single broker, see docs/reference/topologies.md.",
     EXIT.refused,
   );
 }
