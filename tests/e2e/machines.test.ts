@@ -23,7 +23,7 @@ test("three machines form a cluster with the guide's commands, and converge afte
   if (!await Machines.isSupported()) return context.skip("network namespaces are not available");
   await using machines = await Machines.start(3);
   const [first, second, third] = machines.all as [Machine, Machine, Machine];
-  const [, chapter = ""] = readDocument("docs/operate/machines.md").split("## Two machines\n");
+  const [, chapter = ""] = readDocument("docs/operate/machines.md").split("## Add a machine\n");
   const [[inviteCommand], [joinCommand]] = blocksOf(chapter) as [[string], [string]];
   const database = new DatabaseSync(join(first.folder, "app.db"));
   database.exec("PRAGMA journal_mode = WAL; CREATE TABLE notes(id TEXT PRIMARY KEY)");

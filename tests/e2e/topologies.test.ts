@@ -12,7 +12,14 @@ import { startProgram } from "../harness/process.ts";
 import { soakOnly } from "../harness/soak.ts";
 import { type TempFolder, tempFolder } from "../harness/tmp.ts";
 
-const GUIDE = ["operate/machines", "operate/two-machines", "reference/topologies"]
+const GUIDE = [
+  "operate/machines",
+  "operate/two-machines",
+  "operate/backup",
+  "operate/recover",
+  "plain/offline",
+  "reference/topologies",
+]
   .map((page) => readDocument(`docs/${page}.md`)).join("\n");
 
 /** Returns the lines of each code block in a section of the guide. */
@@ -57,15 +64,15 @@ soakOnly(test)(
     await using folder = await tempFolder();
     const [first, second, third, fourth] = createMachines(folder, 4) as [string, string, string, string];
     const withLocalStore = (line: string) => line.replace("/mnt/backup", folder.path);
-    const [start, restore] = readSectionBlocks("One machine and a backup").map((lines) =>
-      lines.map(withLocalStore)
-    ) as [
-      string[],
-      string[],
+    const start = readSectionBlocks("Set up backups")[0]!.map(withLocalStore);
+    const restore = [
+      ...readSectionBlocks("Start a new cluster from a backup")[0]!.map(withLocalStore),
+      // Both commands end with the store, and the new cluster needs another.
+      ...start.map((line) => `${line}-2`),
     ];
-    const [[invite], [joinCommand]] = readSectionBlocks("Two machines") as [[string], [string]];
+    const [[invite], [joinCommand]] = readSectionBlocks("Add a machine") as [[string], [string]];
     const [takeOver] = readSectionBlocks("If the first machine is lost") as [string[]];
-    const [[inviteMany], [joinAtEdge]] = readSectionBlocks("Many machines at the edge") as [[string], [string]];
+    const [[inviteMany], [joinAtEdge]] = readSectionBlocks("2. Join each device") as [[string], [string]];
     const createGatewayFlags = async () => ["--broker-addr", `127.0.0.1:${await freePort()}`] as const;
     const sendInvitation = async (line: string, from: string, to: string) => {
       const [flag, address] = await createGatewayFlags();
