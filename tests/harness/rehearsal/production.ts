@@ -95,7 +95,8 @@ export async function rehearseProduction(network: BootedNetwork): Promise<void> 
   await a.run(quoteInline(GUIDE, "touch"), "shop");
   await a.run(START);
   const balancer = await network.add(9);
-  await balancer.write("/etc/haproxy/haproxy.cfg", quote("haproxy", "listen"));
+  await balancer.write("site.cfg", quote("haproxy", "listen"));
+  await balancer.run("cat site.cfg >> /etc/haproxy/haproxy.cfg");
   const traffic = await startBalancer(balancer, quoteInline(GUIDE, "systemctl restart"));
   await traffic.during("planned", "adding two machines", async () => {
     await joinMachines(GUIDE, a, [b, c]);
