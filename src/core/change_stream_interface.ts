@@ -61,6 +61,8 @@ export interface ChangeStream {
   readonly name: string;
   /** The maximum size of a message's `data`, in bytes. */
   readonly maxPayload: number;
+  /** If set, a publisher should keep no more bytes than this unacknowledged. */
+  readonly maxInFlightBytes?: number | undefined;
   /** False while the broker is unreachable, in which case `publish` and `state` fail immediately. */
   readonly connected: boolean;
   /** The bytes received of a message that is still arriving, for any stream on the same connection. */

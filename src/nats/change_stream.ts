@@ -21,6 +21,7 @@ import { readMessages } from "./fetch_messages.ts";
 import { type HeartbeatPatience, PushSubscription } from "./subscription.ts";
 import { countIncompleteBytes } from "./transport.ts";
 import type { ReleaseSlot } from "./catch_up_scheduler.ts";
+import { hasLittleMemory } from "../runtime/memory_limit.ts";
 
 /** Timeout for a publish acknowledgement. A longer delay usually means that a leader election is in progress. */
 const PUBLISH_TIMEOUT_MS = 5_000;
@@ -33,6 +34,8 @@ const MAX_UNREAD_FRACTION = 1 / 4;
 const MAX_REPLICA_SILENCE_NS = 5e9;
 /** nats-server calls a replica current only if it has no lag at all, which is rare while writes continue. */
 const MAX_REPLICA_LAG = 1_000;
+/** Paces a large transfer on a machine with little memory. A broker holds several copies of each message in flight. */
+const SMALL_WINDOW_BYTES = 2 * 1024 * 1024;
 
 export class JetStreamChangeStream implements ChangeStream {
   readonly #client: JetStreamClient;
@@ -61,6 +64,10 @@ export class JetStreamChangeStream implements ChangeStream {
 
   get maxPayload(): number {
     return Math.min(this.link.maxPayload, this.#maxMessageBytes) - HEADER_MARGIN_BYTES;
+  }
+
+  get maxInFlightBytes(): number | undefined {
+    return hasLittleMemory() ? SMALL_WINDOW_BYTES : undefined;
   }
 
   get connected(): boolean {

@@ -9,6 +9,8 @@ import { createTlsAdapter } from "../runtime/tls.ts";
 import type { GatewayAccess } from "./options.ts";
 import { useResponseTimeouts } from "./response_timeout.ts";
 import { setAlignedInterval } from "../core/ticks.ts";
+import { hasLittleMemory } from "../runtime/memory_limit.ts";
+import { collectBuffers } from "../runtime/buffer_collector.ts";
 
 /** Idle time is counted in ticks, so that a blocked event loop does not cause a disconnect. */
 const TICK_MS = 1_000;
@@ -107,6 +109,7 @@ class GuardedTransport extends NodeTransport {
       // The next connection's parser must not see the rest of this connection's data.
       if (this.#isAbandoned) return;
       yield data;
+      if (hasLittleMemory()) collectBuffers(data.length);
     }
   }
 

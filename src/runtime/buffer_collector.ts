@@ -1,15 +1,48 @@
 /**
  * Frees the buffers of a bulk transfer early. They hardly fill V8's young generation, so they would pile up until a
  * full collection, which stops the thread for 50 ms or more. A minor collection takes about 1 ms.
+ *
+ * Nothing is collected without `--expose-gc`, which the executable sets.
  */
+import process from "node:process";
+import { hasLittleMemory } from "./memory_limit.ts";
+
 const COLLECT_AFTER_BYTES = 2 * 2 ** 20;
+/** Only a full collection frees a buffer that has survived two minor ones. V8 itself lets 64 MB of them accumulate. */
+const MAX_SURVIVING_BYTES = 12 * 2 ** 20;
+const LARGE_TRANSFER_BYTES = 16 * 2 ** 20;
+/** A transfer has ended after this many checks without a collection. */
+const QUIET_CHECKS = 15;
+
+const { gc } = globalThis as { gc?: (options: { type: "minor" | "major"; flavor?: "last-resort" }) => void };
 
 let uncollectedBytes = 0;
+/** The lowest size of this thread's buffers since the last full collection. */
+let liveBufferBytes = Infinity;
+let transferBytes = 0;
+let quietChecks = 0;
 
-/** Takes the size of each transferred buffer. It has no effect without `--expose-gc`, which the executable sets. */
+/** Takes the size of each transferred buffer. A machine with little memory also accepts full collections. */
 export function collectBuffers(bytes: number): void {
   uncollectedBytes += bytes;
-  if (uncollectedBytes < COLLECT_AFTER_BYTES) return;
-  uncollectedBytes = 0;
-  (globalThis as { gc?(options: { type: "minor" }): void }).gc?.({ type: "minor" });
+  if (uncollectedBytes < COLLECT_AFTER_BYTES || gc === undefined) return;
+  transferBytes += uncollectedBytes;
+  uncollectedBytes = quietChecks = 0;
+  gc({ type: "minor" });
+  if (!hasLittleMemory()) return;
+  const { external } = process.memoryUsage();
+  liveBufferBytes = Math.min(liveBufferBytes, external);
+  if (external - liveBufferBytes < MAX_SURVIVING_BYTES) return;
+  gc({ type: "major" });
+  liveBufferBytes = process.memoryUsage().external;
+}
+
+/**
+ * Compacts this thread's heap once a large transfer has ended. Call it about once a second. No other kind of collection
+ * shrinks the young generation, but this one takes about 200 ms, so ordinary traffic must not cause it.
+ */
+export function shrinkHeapAfterTransfer(): void {
+  if (++quietChecks !== QUIET_CHECKS) return;
+  if (transferBytes >= LARGE_TRANSFER_BYTES) gc?.({ type: "major", flavor: "last-resort" });
+  transferBytes = 0;
 }

@@ -6,9 +6,10 @@ import type { Clock, Log } from "../core/runtime_interface.ts";
 import type { Store } from "../core/store_interface.ts";
 import { type Chunk, chunkName, damagedSnapshotError, type Manifest } from "./manifest.ts";
 import { ChunkCompressor, ChunkWriter, releaseBuffer } from "./chunk_workers.ts";
+import { hasLittleMemory } from "../runtime/memory_limit.ts";
 
 const CHUNK_BYTES = 4 * 1024 * 1024;
-/** The number of chunks in flight, which bounds memory use. */
+/** The number of chunks in flight, which bounds memory use. Each needs a thread, so a small machine has only one. */
 const CONCURRENCY = 3;
 /** After each chunk, a throttled upload sleeps this many times as long as the chunk took. */
 const IDLE_FACTOR = 4;
@@ -39,7 +40,7 @@ export async function uploadChunks(
     { clock, log },
     () => ({ task: "uploading snapshot", amount: { unit: "bytes", done, total: bytes } }),
   );
-  const concurrency = isThrottled ? 1 : CONCURRENCY;
+  const concurrency = isThrottled || hasLittleMemory() ? 1 : CONCURRENCY;
   await using compressor = new ChunkCompressor(path, concurrency);
   await forEachChunk(chunks.length, concurrency, signal, async (turn, chunkSignal) => {
     const index = chunks.length - 1 - turn;
@@ -74,10 +75,11 @@ export async function downloadChunks(
     { clock, log },
     () => ({ task: "downloading snapshot", amount: { unit: "bytes", done, total: bytes } }),
   );
-  await using writer = new ChunkWriter(path, CONCURRENCY);
+  const concurrency = hasLittleMemory() ? 1 : CONCURRENCY;
+  await using writer = new ChunkWriter(path, concurrency);
   await using file = await open(path, "r+");
   const { size } = await file.stat();
-  await forEachChunk(chunks.length, CONCURRENCY, signal, async (index, chunkSignal) => {
+  await forEachChunk(chunks.length, concurrency, signal, async (index, chunkSignal) => {
     const [offset, chunk, name] = [index * CHUNK_BYTES, chunks[index]!, chunkName(id, index)];
     if (offset + chunk.bytes > size || !await writer.hasChunk(offset, chunk, chunkSignal)) {
       const data = await store.get(name, chunkSignal);

@@ -12,6 +12,7 @@ import { startServer } from "../../src/broker/server/supervisor.ts";
 import { connectAs, startEmbedded, WatchedLog } from "../harness/embedded.ts";
 import { freePort, startNatsServer } from "../harness/nats.ts";
 import { tempFolder } from "../harness/tmp.ts";
+import { getMemoryLimit } from "../../src/runtime/memory_limit.ts";
 
 const DEFAULT_PORT = 4222;
 
@@ -76,6 +77,16 @@ test("allows enough time to write a flow control window at 64 kbit/s", async () 
   await using _ = await startEmbedded({ folder: folder.file("my.db-marmot") });
   const configuration = await readFile(folder.file("my.db-marmot", "nats", "nats-server.conf"), "utf8");
   assert.match(configuration, /^write_deadline: "2h"$/m);
+});
+
+test("limits the broker's heap to a part of the machine's memory, and what it sends ahead to replicas", async () => {
+  await using folder = await tempFolder();
+  await using embedded = await startEmbedded({ folder: folder.file("my.db-marmot") });
+  const configuration = await readFile(folder.file("my.db-marmot", "nats", "nats-server.conf"), "utf8");
+  assert.match(configuration, /^ +max_outstanding_catchup: 8MB$/m);
+  if (process.platform !== "linux") return;
+  const variables = (await readFile(`/proc/${embedded.server.pid}/environ`, "utf8")).split("\0");
+  assert.ok(variables.includes(`GOMEMLIMIT=${Math.floor(getMemoryLimit() / 5)}`), variables.join());
 });
 
 test("restricts the data directory to its owner, and keeps secrets out of arguments, environment and configuration", async () => {

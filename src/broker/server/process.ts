@@ -9,6 +9,7 @@ import { setTimeout as sleep } from "node:timers/promises";
 import { createMinimalEnvironment } from "./find_binary.ts";
 import type { BrokerFiles } from "./files.ts";
 import { recoverWorkingDirectory } from "../../runtime/working_directory.ts";
+import { getMemoryLimit } from "../../runtime/memory_limit.ts";
 
 const READY_POLL_INTERVAL_MS = 10;
 /** A slower start is reported, and reported again each time the elapsed time doubles. */
@@ -19,6 +20,10 @@ const MAX_OUTPUT_LENGTH = 8_192;
 /** How long to wait for remaining output after the process exits. */
 const OUTPUT_TIMEOUT_MS = 200;
 const SHELL = "/bin/sh";
+/** The broker gets one of this many parts of the memory. Marmot and the application need the rest. */
+const MEMORY_PARTS = 5;
+/** A busy stream needs about this much. Below it, the broker would keep reading the same blocks from the disk. */
+const MIN_HEAP_BYTES = 40 * 2 ** 20;
 
 /**
  * Runs "$@" and stops it when standard input closes, which happens however Marmot exits, including SIGKILL. Exits with
@@ -82,7 +87,7 @@ export class ServerProcess {
     recoverWorkingDirectory();
     const child = spawn(file, args, {
       cwd: files.folder,
-      env: createMinimalEnvironment(),
+      env: { ...createMinimalEnvironment(), GOMEMLIMIT: String(chooseHeapLimit(getMemoryLimit())) },
       stdio: ["pipe", "ignore", "pipe"],
       // Use a separate process group so that Ctrl-C reaches only Marmot, which needs the broker to finish publishing.
       detached: process.platform !== "win32",
@@ -141,6 +146,14 @@ export class ServerProcess {
       // The process has already exited.
     }
   }
+}
+
+/**
+ * Returns the size near which Go collects garbage more often. That also evicts the cached blocks of streams, which
+ * nats-server holds by weak pointers. The limit is soft, so no allocation fails because of it.
+ */
+function chooseHeapLimit(memoryBytes: number): number {
+  return Math.max(MIN_HEAP_BYTES, Math.floor(memoryBytes / MEMORY_PARTS));
 }
 
 /** Describes an exit status. The shell reports death by a signal as 128 plus the signal number. */

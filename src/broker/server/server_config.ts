@@ -12,6 +12,11 @@ const MAX_LOG_FILES = 2;
 /** Larger than any disk. Otherwise JetStream rejects streams whose size limit exceeds the currently free space. */
 const MAX_STORE_SIZE = "4PB";
 /**
+ * How far a stream's leader sends ahead to replicas that catch up. They queue it in memory, and the leader does not
+ * know how much they have, so every broker lowers the default of 64 MB.
+ */
+const MAX_CATCH_UP_SIZE = "8MB";
+/**
  * nats-server limits the total time of a write, which may be JetStream's whole 32 MiB flow control window. That takes
  * 70 minutes at 64 kbit/s. Pings detect dead clients.
  */
@@ -119,7 +124,7 @@ export function renderConfiguration(files: BrokerFiles, config: ServerConfigurat
   if (config.hub === undefined) {
     // By default JetStream syncs every two minutes, so a power failure could lose acknowledged messages.
     lines.push("jetstream {", `  store_dir: ${quote(files.folder)}`, "  sync_interval: always");
-    lines.push(`  max_file_store: ${MAX_STORE_SIZE}`);
+    lines.push(`  max_file_store: ${MAX_STORE_SIZE}`, `  max_outstanding_catchup: ${MAX_CATCH_UP_SIZE}`);
     // Leaf nodes can only address JetStream through a domain.
     if (config.leafListen !== undefined) lines.push(`  domain: ${LEAF_DOMAIN}`);
     lines.push("}");

@@ -7,6 +7,8 @@ import { Alarm } from "../../core/async.ts";
 import { PRIVATE_FILE_MODE } from "../../runtime/files.ts";
 import { readFreeBytes } from "../../runtime/free_space.ts";
 import { HttpError } from "./http.ts";
+import { hasLittleMemory } from "../../runtime/memory_limit.ts";
+import { collectBuffers } from "../../runtime/buffer_collector.ts";
 
 /** A body continues in a file after this many bytes. */
 const MEMORY_BYTES = 64 * 1024;
@@ -74,6 +76,7 @@ export class Spool {
     if (isEmpty || this.memoryBytes <= MEMORY_BYTES) this.memory.push(Buffer.from(piece));
     else await this.appendToFile(piece);
     this.length += piece.length;
+    if (hasLittleMemory()) collectBuffers(piece.length);
     this.wakeReader?.();
   }
 
@@ -133,6 +136,7 @@ export class Spool {
     const piece = Buffer.allocUnsafe(Math.min(READ_BYTES, this.fileBytes - offset));
     const { bytesRead } = await this.useFile((file) => file.read(piece, 0, piece.length, offset));
     if (bytesRead === 0) throw new Error("the spool file is shorter than what was written to it");
+    if (hasLittleMemory()) collectBuffers(bytesRead);
     return piece.subarray(0, bytesRead);
   }
 

@@ -8,6 +8,7 @@ import { join } from "node:path";
 import { constants, crc32, zstdCompressSync, zstdDecompressSync } from "node:zlib";
 import { PRIVATE_FILE_MODE } from "../../runtime/files.ts";
 import type { ImageHeader } from "../../wire/image_codec.ts";
+import { collectBuffers } from "../../runtime/buffer_collector.ts";
 
 const BLOCK_BYTES = 1024 * 1024;
 const BLOCK_HEADER_BYTES = 8;
@@ -32,6 +33,7 @@ export function removeImage(paths: ImagePaths): void {
 export function readRange(path: string, offset: number, length: number): Buffer {
   const file = openSync(path, flags.O_RDONLY | flags.O_CREAT, PRIVATE_FILE_MODE);
   try {
+    collectBuffers(length);
     const data = Buffer.alloc(length);
     return data.subarray(0, readSync(file, data, 0, length, offset));
   } finally {
@@ -41,6 +43,7 @@ export function readRange(path: string, offset: number, length: number): Buffer 
 
 /** Offset 0 starts a new file. Nothing is synced, because `unpackImage` detects what a power failure has damaged. */
 export function writeRange(path: string, offset: number, data: Uint8Array): void {
+  collectBuffers(data.length);
   if (offset === 0) rmSync(path, { force: true });
   const file = openSync(path, flags.O_WRONLY | flags.O_CREAT, PRIVATE_FILE_MODE);
   try {

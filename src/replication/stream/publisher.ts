@@ -503,7 +503,8 @@ export class Publisher {
 
   /** Adapts the window. A full window of fast acknowledgements doubles it, and a full window of slow ones halves it. */
   private adjustWindow(bytes: number, latencyMs: number): void {
-    if (latencyMs < FAST_ACK_MS) this.windowBytes = Math.min(MAX_WINDOW_BYTES, this.windowBytes + bytes);
+    const maxBytes = this.options.stream.maxInFlightBytes ?? MAX_WINDOW_BYTES;
+    if (latencyMs < FAST_ACK_MS) this.windowBytes = Math.min(maxBytes, this.windowBytes + bytes);
     else if (latencyMs > SLOW_ACK_MS) this.windowBytes = Math.max(MIN_WINDOW_BYTES, this.windowBytes - bytes / 2);
   }
 

@@ -24,6 +24,7 @@ class SizeLimitedStream extends MemoryStream {
 class SlowStream extends MemoryStream {
   readonly unacknowledged: (() => Promise<number>)[] = [];
   largest = 0;
+  maxInFlightBytes: number | undefined;
 
   override publish(data: Uint8Array): Promise<number> {
     this.largest = Math.max(this.largest, data.length);
@@ -102,6 +103,15 @@ test("adapts the send window and message size to the acknowledgement latency", a
     minBytes <= 32 * 1024 && stream.largest <= 8 * 1024,
     `${minBytes} bytes in flight with slow acknowledgements`,
   );
+});
+
+test("keeps the send window within the stream's limit, without making messages smaller", async () => {
+  const { stream, round } = await startOnSlowStream();
+  stream.maxInFlightBytes = 2 * MIB;
+  let maxBytes = 0;
+  for (let rounds = 0; rounds < 20; rounds++) maxBytes = Math.max(maxBytes, await round(1));
+  assert.ok(maxBytes >= 2 * MIB && maxBytes <= 2 * MIB + stream.largest, `${maxBytes} bytes in flight`);
+  assert.equal(Math.round(stream.largest / 1024), 128);
 });
 
 /** Simulates one process of a node. Each round publishes if possible and then reads the stream to its end. */
