@@ -17,6 +17,7 @@ import { DEFAULT_CLUSTER } from "./bench/scenarios/cluster.ts";
 import { CONNECT } from "./bench/scenarios/connect.ts";
 import { SCALING } from "./bench/scenarios/scaling.ts";
 import { LATENCY } from "./bench/scenarios/latency.ts";
+import { MEMORY } from "./bench/scenarios/memory.ts";
 import { OVERLAPPING_READERS } from "./bench/scenarios/readers.ts";
 import { PROXY_WRITES } from "./bench/scenarios/proxy.ts";
 import { measureWriteFactor, SITE } from "./bench/scenarios/site.ts";
@@ -37,7 +38,15 @@ import { describeEnvironment } from "./bench/environment.ts";
 import { renderCostTable, renderSpeedTable } from "./bench/tables.ts";
 
 /** The scenarios of docs/reference/benchmarks.md, which are repeated for each release. */
-const PUBLISHED_SCENARIOS: readonly Scenario[] = [BUSY_SITE, DEFAULT_CLUSTER, SCALING, CONNECT, SITE, SNAPSHOTS];
+const PUBLISHED_SCENARIOS: readonly Scenario[] = [
+  BUSY_SITE,
+  DEFAULT_CLUSTER,
+  SCALING,
+  CONNECT,
+  SITE,
+  SNAPSHOTS,
+  MEMORY,
+];
 /** The others serve --check, or measure the controllers in docs/internals/pacing.md and the lease. */
 const SCENARIOS: readonly Scenario[] = [
   ...PUBLISHED_SCENARIOS,

@@ -12,10 +12,10 @@ const USAGE = `Usage: deno task bench [options]
 
 Runs applications, nodes and brokers on this machine. Prints tables, including the range across rounds and unrelated CPU
 load, and writes the results as JSON. Needs Linux and Python 3, and fetches nats-server if necessary. "site" also
-needs wrk and dqlite-demo. "scaling" needs root, and installs Wagtail from PyPI.
+needs wrk and dqlite-demo. "scaling" needs root, and installs Wagtail from PyPI. "memory" needs root and sqlite3.
 
 Options (those marked with ... can be repeated):
-  --scenario NAME...         run this scenario, or those whose names contain NAME (default: the first six)
+  --scenario NAME...         run this scenario, or those whose names contain NAME (default: the first seven)
   --quick                    use a reduced workload
   --large                    add the sizes that take hours
   --rounds N                 number of rounds (default: ${ROUNDS}, or ${QUICK_ROUNDS} with --quick)

@@ -92,6 +92,20 @@ const TABLES: Readonly<Record<string, Table>> = {
       spreadColumn("Pause after a crash", "resumed"),
     ],
   },
+  memory: {
+    scenario: "memory",
+    heading: "Data",
+    columns: figures({
+      joinPeak: "Join",
+      servePeak: "Serving",
+      migrationPeak: "Migration",
+      settledPeak: "A minute later",
+      restorePeak: "Restore",
+      resyncPeak: "Resync",
+      uploadPeak: "Upload",
+      commandPeak: "Command",
+    }),
+  },
   snapshots: {
     scenario: "snapshots",
     heading: "Database",

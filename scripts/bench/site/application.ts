@@ -1,7 +1,8 @@
 /**
  * A web application that does almost nothing, so that a measurement shows the cost of replication. GET returns a page.
- * POST inserts the next issue. Arguments: DATABASE PORT.
+ * POST inserts the next issue, and PUT stores its body as an upload. Arguments: DATABASE PORT.
  */
+import { createWriteStream } from "node:fs";
 import { createServer } from "node:http";
 import process from "node:process";
 import { DatabaseSync } from "node:sqlite";
@@ -15,6 +16,9 @@ const selectLast = db.prepare("SELECT max(number) AS number FROM issue");
 
 createServer((request, response) => {
   if (request.method === "GET") return void response.end(`${selectLast.get()!.number}${PAGE}`);
+  if (request.method === "PUT") {
+    return void request.pipe(createWriteStream("uploads/file")).on("close", () => response.end("done"));
+  }
   request.resume().on("end", () => {
     insert.run();
     response.end("done");

@@ -29,15 +29,26 @@ export interface Server {
   readonly database: string;
 }
 
-/** Starts the first node and invites the others. Resolves once all of them accept writes. */
+export interface ServingNode extends Server {
+  readonly marmot: Program;
+  readonly broker: string;
+  /** Starts the node again after it has stopped, with further options. */
+  start(flags: readonly string[]): Promise<Program>;
+}
+
+/**
+ * Starts the first node and invites the others. Resolves once all of them accept writes.
+ * @param wrap returns the command that runs a node's Marmot
+ */
 export async function startNodes(
   resources: AsyncDisposableStack,
   { name, program }: System,
   mode: Mode,
   application: WebApplication,
-): Promise<Server[]> {
+  wrap: (program: readonly string[], index: number) => readonly string[] = (program) => program,
+): Promise<ServingNode[]> {
   if (program === undefined) throw new Error(`Cannot measure ${name}: it has no serve command.`);
-  const nodes: (Server & { readonly marmot: Program; readonly broker: string })[] = [];
+  const nodes: ServingNode[] = [];
   while (nodes.length < NODES) {
     const folder = resources.use(await tempFolder());
     const database = folder.file("app.db");
@@ -55,11 +66,17 @@ export async function startNodes(
     } else {
       args.push("--join", await invite(program, nodes[0].database, nodes[0].broker));
     }
-    const command = [...program, ...args, `--broker-addr=${broker}`, "--", ...application.command(target)];
-    const marmot = await startProgram(command, { cwd: folder.path });
-    resources.defer(async () => void await marmot.stop());
-    await marmot.waitFor(" connected ", WAIT);
-    nodes.push({ port: mode === "Sidecar" ? target : proxy, pid: marmot.pid, database, marmot, broker });
+    const command = [...wrap(program, nodes.length), ...args, `--broker-addr=${broker}`];
+    const start = async (flags: readonly string[]) => {
+      const marmot = await startProgram([...command, ...flags, "--", ...application.command(target)], {
+        cwd: folder.path,
+      });
+      resources.defer(async () => void await marmot.stop());
+      await marmot.waitFor(" connected ", WAIT);
+      return marmot;
+    };
+    const marmot = await start([]);
+    nodes.push({ port: mode === "Sidecar" ? target : proxy, pid: marmot.pid, database, marmot, broker, start });
   }
   await nodes[0]!.marmot.waitFor("cluster formed", WAIT);
   await sleep(SWITCH_MS);
