@@ -8,7 +8,7 @@ import type { SchemaChange } from "../sqlite/install/install.ts";
 import type { CommitWindowRunner } from "./repair/context.ts";
 import type { BrokerLink } from "./broker_link.ts";
 import { type CommitWatcher, ReplacedError } from "./capture/commit_watcher.ts";
-import { FilesGate, type FilesGateOptions } from "./capture/files_gate.ts";
+import { FilesGate, type FilesGateOptions } from "../parts/uploads/files_gate.ts";
 import { MigrationHold } from "./capture/migration_hold.ts";
 import type { ReaderGate } from "./capture/reader_gate.ts";
 import type { TablePlacements } from "./capture/table_placement.ts";

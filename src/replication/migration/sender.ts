@@ -7,7 +7,7 @@ import type { MessageKind } from "../../wire/change.ts";
 import { encodeChunk, type ImageHeader, MAX_CHUNK_HEADER_BYTES } from "../../wire/image_codec.ts";
 import type { LeaseRecord } from "../../wire/lease_records.ts";
 import { MAX_HEADER_BYTES } from "../../wire/message_codec.ts";
-import { FilesGate } from "../capture/files_gate.ts";
+import { FilesGate } from "../../parts/uploads/files_gate.ts";
 import type { LeaseEngine } from "../lease/context.ts";
 import type { NodeWriteLease } from "../lease/write_lease.ts";
 import type { MessageNumber } from "../stream/publisher.ts";

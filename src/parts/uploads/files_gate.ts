@@ -4,7 +4,7 @@
  */
 import { errorMessage } from "../../core/errors.ts";
 import type { Runtime } from "../../core/runtime_interface.ts";
-import type { Capture } from "./capture.ts";
+import type { Capture } from "../../replication/capture/capture.ts";
 
 /** A failing directory or a stalled stream of files must not stop replication. */
 const MAX_ATTEMPTS = 4;
