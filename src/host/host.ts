@@ -103,8 +103,6 @@ export class Host {
     void main.failed.then(this.failure.resolve);
     void this.settings.brokerFailed?.then(this.failure.resolve);
     void this.settings.takeovers?.failed.then(this.failure.resolve);
-    main.writeLease.site.findOwnObstacle = () => this.settings.takeovers?.findObstacle() ?? this.findObstacle();
-    main.writeLease.findDiversion = () => this.findDiversion();
     this.site = this.settings.createSite?.(this.buildSiteHost());
     void main.joined.then((broker) => this.followCluster(broker));
     try {
@@ -208,6 +206,9 @@ export class Host {
   private buildMainHost(stopBroker: () => Promise<void>): NodeHost {
     return {
       site: this.layout,
+      // Both checks begin once the main node has started.
+      findObstacle: () => this.main && (this.settings.takeovers?.findObstacle() ?? this.findObstacle()),
+      findDiversion: () => this.main && this.findDiversion(),
       beforeDisconnect: async () => {
         await this.site?.waitUntilSent();
         await this.settings.ephemeral?.departure.finish();

@@ -58,6 +58,7 @@ import { markStarting } from "../state/startup.ts";
 import { waitUntilInSync } from "../replication/catch_up.ts";
 import { giveToDirectoryOwner } from "../runtime/file_owner.ts";
 import { cooperativeReads } from "../snapshot/cooperative_reads.ts";
+import type { LeaseHost } from "../replication/lease/site_link.ts";
 
 /** The delay before retrying an unreachable broker or an unusable database. */
 const RETRY_DELAY_MS = 1_000;
@@ -74,7 +75,7 @@ export interface StartupOptions extends NodeOptions, Pick<TaskSettings, "createB
 }
 
 /** What a node knows of the host that runs it and owns its broker connection. */
-export interface NodeHost {
+export interface NodeHost extends LeaseHost {
   /** By default, the database is alone. */
   readonly site?: SiteLayout;
   /** Called when the node has sent its last message. The connection stays open until it resolves. */
@@ -176,7 +177,7 @@ export class RunningNode implements Node {
       replication: () => this.replication,
     });
     this.changes = (options) => openChangeFeed({ ...context, replication: () => this.replication }, options);
-    this.writeLease = new NodeWriteLease(options.runtime.clock);
+    this.writeLease = new NodeWriteLease(options.runtime.clock, host);
     const cluster = {
       runtime: options.runtime,
       registry: () => this.connection?.broker.registry,

@@ -8,7 +8,6 @@ import type { SchemaChange } from "../sqlite/install/install.ts";
 import type { CommitWindowRunner } from "./repair/context.ts";
 import type { BrokerLink } from "./broker_link.ts";
 import { type CommitWatcher, ReplacedError } from "./capture/commit_watcher.ts";
-import { FilesGate, type FilesGateOptions } from "../parts/uploads/files_gate.ts";
 import { MigrationHold } from "./capture/migration_hold.ts";
 import type { ReaderGate } from "./capture/reader_gate.ts";
 import type { TablePlacements } from "./capture/table_placement.ts";
@@ -19,6 +18,7 @@ import { UndoMaintenance } from "./lease/undo_maintenance.ts";
 import { schemaVersion } from "../sqlite/catalog/introspect.ts";
 import { RECHECK_MS } from "./commit_decision.ts";
 import { PostponedError, type WorkGaps } from "./work_gaps.ts";
+import type { BatchGate, SiteLink } from "./lease/site_link.ts";
 
 /** Polling interval for a publisher that is not ready. */
 const PUBLISHER_POLL_MS = 250;
@@ -46,8 +46,8 @@ export interface SharedParts {
   readonly wake: () => void;
 }
 
-export interface CaptureSchedulerOptions
-  extends SharedParts, Pick<MirrorCaptureOptions, "isUrgent">, Pick<FilesGateOptions, "site"> {
+export interface CaptureSchedulerOptions extends SharedParts, Pick<MirrorCaptureOptions, "isUrgent"> {
+  readonly site: Pick<SiteLink, "createFilesGate">;
   /** Returns true if a commit that publishing depends on must wait for leased work. */
   readonly postponesCapture: () => boolean;
   /** Called after each complete installation of the schema. */
@@ -73,13 +73,12 @@ export class CaptureScheduler {
   private postponedHold: MigrationHold | undefined;
   private readonly undo: UndoMaintenance;
   private readonly gate: PublishGate;
-  private readonly filesGate: FilesGate;
+  private filesGate: BatchGate | undefined;
   private readonly mirrors: MirrorCapture;
 
   constructor(private readonly options: CaptureSchedulerOptions) {
     this.undo = new UndoMaintenance(options);
     this.gate = new PublishGate(options.engine, options.problems);
-    this.filesGate = new FilesGate(options);
     this.mirrors = new MirrorCapture(options);
   }
 
@@ -242,11 +241,17 @@ export class CaptureScheduler {
       const startsBatch = engine.capture.isBetweenBatches(shard) && engine.capture.hasUnread(shard);
       const isSending = startsBatch && engine.publishers[shard]!.canSend;
       if (isSending && (!this.options.mayStartBatch() || engine.basis.awaitsVersionCheck)) return RECHECK_MS;
-      if (startsBatch && !this.filesGate.isOpen()) return PUBLISHER_POLL_MS;
+      if (startsBatch && this.awaitsFiles()) return PUBLISHER_POLL_MS;
       if (engine.publish(shard, isUrgent)) pause = 0;
       if (engine.publishers[shard]!.kind !== "ready") pause = Math.min(pause, PUBLISHER_POLL_MS);
     }
     return pause;
+  }
+
+  private awaitsFiles(): boolean {
+    const { site, runtime, engine: { capture }, wake } = this.options;
+    this.filesGate ??= site.createFilesGate({ runtime, capture, wake });
+    return this.filesGate?.isOpen() === false;
   }
 
   /** Does not wait for a quiet period, because the first leased request waits for this. */

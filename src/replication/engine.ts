@@ -47,6 +47,7 @@ import type { Delivery, LastAccepted } from "../wire/acceptance.ts";
 import { bytesToHex } from "../wire/bytes.ts";
 import { decodeFrame } from "../wire/message_codec.ts";
 import type { ReplicationSettings } from "./settings.ts";
+import { type MigrationView, NO_MIGRATION } from "./apply/migration_view.ts";
 
 export interface EngineOptions {
   readonly db: Database;
@@ -77,6 +78,8 @@ export interface EngineOptions {
   readonly mayRepairForeignKeys?: () => boolean;
   /** True for a copy that only replays messages. Apply then adds no entries, because they would never be published. */
   readonly isReplaying?: boolean;
+  /** Called at the first installation. */
+  readonly getMigration?: () => MigrationView;
 }
 
 const EMPTIED_TABLE_PROBLEM = {
@@ -125,8 +128,6 @@ export class Engine {
   hasUnscannedCorrections = false;
   /** True if installations record pending migrations. */
   tracksMigrations = false;
-  /** See `IdTurn.mayPublish`, which replaces it in a running node. */
-  mayPublish = (isAnnounced: boolean): boolean => !isAnnounced;
   private settings: InstallSettings = {};
   private selectDataVersion: Statement | undefined;
   private hasLoggedSinceScan = false;
@@ -455,9 +456,10 @@ export class Engine {
     if (!wasReady && publisher.epoch !== undefined && (this.installed.usesLease || this.tracksMigrations)) return true;
     if (publisher.awaitsVerdict) return false;
     if (!publisher.canSend || this.applier.parkedTables.holdsPublishing) return false;
+    const { migration } = this.applier;
     // An image will contain the pending entries.
-    if (this.applier.hasPendingMigration) return false;
-    if (!this.mayPublish(findMigratingNode(this.applier.getAcceptanceState(0)) !== undefined)) return false;
+    if (migration.isPending) return false;
+    if (!migration.mayPublish(findMigratingNode(this.applier.getAcceptanceState(0)) !== undefined)) return false;
     const isFirst = this.capture.isBetweenBatches(shard);
     const part = this.capture.read(shard, cursor, publisher.isCongested && !isUrgent);
     if (part === undefined) return false;
@@ -580,6 +582,7 @@ export class Engine {
   private createApplier(mapping: TableMapping): Applier {
     const { db, nonce, clock, shards, nodeSettings: { maxLockMs }, onNotApplied } = this.options;
     return new Applier({
+      migration: this.options.getMigration?.() ?? NO_MIGRATION,
       db,
       nodeId: mapping.installed.nodeId,
       shards,

@@ -126,6 +126,7 @@ export class Replication {
       clock,
       log,
       random,
+      getMigration: () => this.migrations,
       getPlacements: () => placements.all,
       onNotApplied: (table, reason, isParked) => {
         if (!isParked) problems.recordEvent("changesSkipped", { table, reason });
@@ -141,9 +142,8 @@ export class Replication {
     const steps = { ...shared, capture, migrations, stepErrors: new StepErrorHandler(problems) };
     const lease = this.lease = new LeaseProtocol({ ...options, ...steps, isReadOnly: readOnly });
     const metadataBackup = new MetadataBackup(db, place, runtime);
-    const wal = new WalCheckpointer(db, runtime);
-    wal.isInherited = options.inheritsWal === true;
-    wal.onCheckpoint = () => commits.recordCheckpoint();
+    const onCheckpoint = () => commits.recordCheckpoint();
+    const wal = new WalCheckpointer(db, runtime, { isInherited: options.inheritsWal, onCheckpoint });
     const applying = { ...steps, place, windows, wal, metadataBackup, lease, work: options.lease };
     const replicaResync = new ReplicaResync(problems, (reason) => leftBehind(reason, false, "replicaResyncStarted"));
     const parts = { ...applying, replicaResync, apply: new ApplyScheduler(applying) };

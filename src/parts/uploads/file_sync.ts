@@ -31,6 +31,7 @@ import { OutgoingFiles } from "./outgoing.ts";
 import { PathLocks } from "./path_locks.ts";
 import { Readiness, VOLUME_PROBLEM } from "./readiness.ts";
 import { FileUndo } from "./undo.ts";
+import { FilesGate } from "./files_gate.ts";
 
 /** A volume that is mounted over a directory causes no event. */
 const MOUNT_CHECK_INTERVAL_MS = 1_000;
@@ -151,12 +152,13 @@ export class FileSync {
     await Promise.race([placing, blocks.stalled.promise.then(() => clock.sleep(OFFLINE_START_MS, signal))]);
     if (this.broker !== undefined) await placing;
     changes.onChange = (path, kind) => this.newFiles.observe(path, kind);
-    node.writeLease.site.files = {
+    node.writeLease.site.attachFiles({
+      createGate: (site, options) => new FilesGate(site, options),
       storeNew: () => this.newFiles.store(),
       findObstacle: () => this.readiness.findObstacle(),
       findFault: () => this.readiness.findFault(),
       wake: () => this.wake(),
-    };
+    });
     const regular = { intervalMs: RETRY_INTERVAL_MS };
     this.startTasks([
       { ...onTick, name: "write files", run: () => this.poll() },

@@ -3,42 +3,32 @@
  * it, and never checks again, so the loss of this node must not leave the row alone.
  */
 import { errorMessage } from "../../core/errors.ts";
-import type { Runtime } from "../../core/runtime_interface.ts";
-import type { Capture } from "../../replication/capture/capture.ts";
+import type { BatchGate, BatchGateOptions, SiteLink } from "../../replication/lease/site_link.ts";
 
 /** A failing directory or a stalled stream of files must not stop replication. */
 const MAX_ATTEMPTS = 4;
 const MAX_WAIT_MS = 30_000;
 
-export interface FilesGateOptions {
-  readonly runtime: Pick<Runtime, "clock" | "log">;
-  readonly site: { storeFilesFirst(): Promise<void> | undefined };
-  readonly engine: { readonly capture: Pick<Capture, "holdLaterMarks" | "isHeld"> };
-  /** Wakes the replication loop. */
-  readonly wake: () => void;
-}
-
 /** A round stores the files that precede the entries scanned so far. Later entries wait for the next round. */
 type Round = { readonly kind: "storing"; readonly since: number } | { readonly kind: "stored" };
 
-export class FilesGate {
+export class FilesGate implements BatchGate {
   private round: Round | undefined;
   private failures = 0;
 
-  constructor(private readonly options: FilesGateOptions) {}
+  constructor(private readonly site: SiteLink, private readonly options: BatchGateOptions) {}
 
-  /** Call it after the batch's entries have been scanned. */
   isOpen(): boolean {
-    const { site, engine: { capture }, runtime: { clock } } = this.options;
+    const { capture, runtime: { clock } } = this.options;
     if (this.round?.kind === "storing") {
       const isOverdue = clock.now() - this.round.since >= MAX_WAIT_MS;
-      if (isOverdue) capture.holdLaterMarks(false);
+      if (isOverdue) capture?.holdLaterMarks(false);
       return isOverdue;
     }
     // A site with files has one shard.
-    if (this.round?.kind === "stored" && !capture.isHeld(0)) return true;
-    const storing = site.storeFilesFirst();
-    capture.holdLaterMarks(storing !== undefined);
+    if (this.round?.kind === "stored" && !capture?.isHeld(0)) return true;
+    const storing = this.site.storeFilesFirst();
+    capture?.holdLaterMarks(storing !== undefined);
     const since = clock.now();
     this.round = storing && { kind: "storing", since };
     if (storing !== undefined) void this.finishRound(storing, since);

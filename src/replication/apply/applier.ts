@@ -10,7 +10,7 @@ import type { Database } from "../../core/database_interface.ts";
 import { ConflictRecorder } from "./conflict_recorder.ts";
 import { assertInvariant } from "../../core/errors.ts";
 import { type ControlEvent, decodeItems, type FrameItem } from "./control_messages.ts";
-import { type CollisionHandler, hasCollision, IdCollisionError } from "./id_collisions.ts";
+import { hasCollision, IdCollisionError } from "./id_collisions.ts";
 import { applyChanges } from "./pipeline.ts";
 import type { ChangeOrigin, LeasePriority } from "./precedence.ts";
 import { RepairMessageHandler } from "./repair_messages.ts";
@@ -38,6 +38,7 @@ import { PendingUpdates } from "./pending_updates.ts";
 import { UncapturedWrites } from "./uncaptured_writes.ts";
 import { SumPayments } from "./sum_payments.ts";
 import { Sums } from "./sums.ts";
+import type { MigrationView } from "./migration_view.ts";
 
 export interface ApplierOptions {
   readonly db: Database;
@@ -51,6 +52,7 @@ export interface ApplierOptions {
   /** Computes the message digest that is stored with a cursor. */
   readonly digest: (data: Uint8Array) => string;
   readonly changeFeed: ChangeFeedTable;
+  readonly migration: MigrationView;
   readonly appliedLogs?: readonly AppliedLog[];
   /** The cluster restores that were known when the messages were selected. */
   readonly restores: RestoreBarrierStore;
@@ -99,6 +101,7 @@ interface ShardState {
 }
 
 export class Applier {
+  readonly migration: MigrationView;
   readonly cursors: CursorStore;
   readonly repairs: RepairMessageHandler;
   readonly conflictRecorder: ConflictRecorder;
@@ -107,12 +110,8 @@ export class Applier {
   lateChildren: LateChildren;
   /** Rows received and published since this applier was created. */
   readonly rowCounters = new RowCounters();
-  /** True while the tables have a migration that the cluster lacks. */
-  hasPendingMigration = false;
   /** The number of transactions in which pending entries have yielded or were withdrawn. */
   withdrawals = 0;
-  /** Without it, two inserts with one ID are an ordinary conflict. */
-  collisions: CollisionHandler | undefined;
   private readonly shards: ShardState[];
   /** The shards that have a partially applied batch. */
   private readonly partialShards: Set<number>;
@@ -122,6 +121,7 @@ export class Applier {
   private sumPayments: SumPayments | undefined;
 
   constructor(private readonly options: ApplierOptions, private mapping: TableMapping) {
+    this.migration = options.migration;
     this.cursors = new CursorStore(options.db);
     this.sums = new Sums(options.db, options.clock, options.onLostDebts);
     this.overtaken = new OvertakenWrites(options.db);
@@ -132,6 +132,7 @@ export class Applier {
       options.nodeId,
       () => this.newestMessageTime,
       options.onNotApplied,
+      options.migration,
     );
     this.conflictRecorder = new ConflictRecorder(options.db, options.nodeId, options.clock);
     this.repairs = new RepairMessageHandler(options.db, options.nodeId, this.conflictRecorder);
@@ -156,7 +157,7 @@ export class Applier {
 
   /** The first call for a schema must be made outside a transaction. */
   loadPayments(): SumPayments {
-    const isHeld = (table: string) => this.hasPendingMigration || this.parkedTables.has(table);
+    const isHeld = (table: string) => this.migration.isPending || this.parkedTables.has(table);
     return this.sumPayments ??= new SumPayments({ ...this.options, sums: this.sums, mapping: this.mapping, isHeld });
   }
 
@@ -200,7 +201,7 @@ export class Applier {
         if (error instanceof IdCollisionError) {
           const earlier = queues.get(0)!.slice(0, queues.get(0)!.indexOf(error.delivery));
           if (earlier.length > 0) return this.applyMessages(new Map([[0, earlier]]), limits);
-          this.collisions!.request(error.delivery);
+          this.migration.collisions!.request(error.delivery);
           return { kind: "ids collide" };
         }
         if (!(error instanceof RowRejectedError) || !this.parkedTables.markFailed(error)) throw error;
@@ -401,21 +402,22 @@ export class Applier {
   ): void {
     const { message: { origin, nonce }, sequence, time } = delivery;
     this.mapping.installed.ids?.observeIds(changes);
-    if (this.hasPendingMigration && origin === this.options.nodeId) {
+    if (this.migration.isPending && origin === this.options.nodeId) {
       const own = this.mapping.resolve(changes);
       if (own.kind === "write") this.sums.acknowledge(own, changes.changes);
     }
     // A migration has seen this node's earlier changes, so writing them again could undo it.
-    if (this.hasPendingMigration && nonce === this.options.nonce) return;
-    const target = this.hasPendingMigration ? this.mapping.resolveMissed(changes) : this.mapping.resolve(changes);
+    if (this.migration.isPending && nonce === this.options.nonce) return;
+    const target = this.migration.isPending ? this.mapping.resolveMissed(changes) : this.mapping.resolve(changes);
     const runs = localEntries?.splitIntoRuns(changes) ??
       [{ changes: changes.changes, wasPending: false, isInTable: false }];
     const hasLostEntries = lostEntries.get(this.options.db)?.[shard]?.isInTables(delivery);
     for (const { changes: rows, wasPending, isInTable } of runs) {
       if (hasLostEntries && !wasPending) continue;
-      if (this.hasPendingMigration && wasPending) continue;
-      const mayCollide = target.kind === "write" && !wasPending && this.collisions?.examined.has(delivery) === false;
-      if (mayCollide && hasCollision(tx, rows, target, this.mapping.installed, this.hasPendingMigration)) {
+      if (this.migration.isPending && wasPending) continue;
+      const mayCollide = target.kind === "write" && !wasPending &&
+        this.migration.collisions?.examined.has(delivery) === false;
+      if (mayCollide && hasCollision(tx, rows, target, this.mapping.installed, this.migration.isPending)) {
         throw new IdCollisionError(delivery);
       }
       const run = { ...changes, changes: rows };
@@ -431,11 +433,11 @@ export class Applier {
         const isHolder = kind === "remote" && this.findHolderAt(delivery, tx) === this.options.nodeId;
         if (priority !== undefined) this.overtaken.save(rows, target, delivery);
         // The deletes of a migration may only move rows.
-        if (kind === "remote" && !this.hasPendingMigration) {
+        if (kind === "remote" && !this.migration.isPending) {
           this.lateChildren.observe(tx, rows, target, { kind, node: origin, time });
         }
         applyChanges(tx, rows, target, { kind, node: origin, time, priority, isHolder });
-        if (this.hasPendingMigration) {
+        if (this.migration.isPending) {
           // The migration may have converted a dropped column, and has not seen these values.
           this.conflictRecorder.recordSkipped(selectDroppedValues(run, target.mapping), { node: origin, time });
         }
@@ -445,7 +447,7 @@ export class Applier {
 
   /** A migration's updates do not count, because they would bring back every row that is deleted during it. */
   private findHolderAt({ message }: Delivery, tx: ApplyTransaction): string | undefined {
-    if (message.kind !== "changes" || this.hasPendingMigration || !this.mapping.installed.usesLease) return undefined;
+    if (message.kind !== "changes" || this.migration.isPending || !this.mapping.installed.usesLease) return undefined;
     const origins = new Map([...this.getAcceptanceState(0), ...tx.shards.get(0)?.lastAccepted ?? []]);
     return listOpenTickets(origins)[0]?.origin;
   }

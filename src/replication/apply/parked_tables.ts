@@ -17,6 +17,7 @@ import type { ApplyTarget, TableMapping } from "./table_mapping.ts";
 import type { ApplyTransaction, TransactionRunner } from "./transaction.ts";
 import { ParkedConflicts } from "./parked_conflicts.ts";
 import { isCounted } from "../../wire/counted_rows.ts";
+import type { MigrationView } from "./migration_view.ts";
 
 /** The maximum number of parked batches applied in one transaction. */
 const MAX_BATCHES_PER_TRANSACTION = 16;
@@ -49,8 +50,6 @@ export class ParkedTables {
   private readonly conflicts = new Map<string, ParkedConflicts>();
   /** True if changes were parked since the last retry. They may correct a row that blocks their table. */
   hasNewChanges = false;
-  /** True if the node runs the job that `awaitsRenumbering` asks for. */
-  canRenumber = false;
 
   /**
    * Loads the parked tables from the database.
@@ -62,6 +61,7 @@ export class ParkedTables {
     private readonly nodeId: string,
     private readonly getStreamTime: () => number,
     private readonly onNotApplied: NotAppliedListener,
+    private readonly migration: MigrationView,
   ) {
     this.store = new ParkedChangeStore(db);
     this.initialValues = new InitialValues(db, this.store, mapping, getStreamTime);
@@ -107,7 +107,7 @@ export class ParkedTables {
   }
 
   get awaitsRenumbering(): boolean {
-    return this.canRenumber && this.initialValues.mayCollide;
+    return this.migration.canRenumber && this.initialValues.mayCollide;
   }
 
   has(table: string): boolean {

@@ -14,7 +14,6 @@ export interface LeaseEngine extends EngineComponents {
   readonly dataVersion: number;
   readonly ids: IdSequences;
   readonly sentLogs: readonly SentLog[];
-  mayPublish: (isAnnounced: boolean) => boolean;
   restartPublishers(reason: string): void;
   writeWithInstalledSchema(write: () => void): void;
 }

@@ -10,6 +10,8 @@ import type { LeaseRecord, OpenTicket } from "../../wire/lease_records.ts";
 import type { LeaseMigrations } from "./context.ts";
 import type { Obstacle } from "./obstacle.ts";
 import type { WriteFault } from "./write_faults.ts";
+import type { Runtime } from "../../core/runtime_interface.ts";
+import type { Capture } from "../capture/capture.ts";
 
 export interface LinkedSession {
   readonly migrations: LeaseMigrations;
@@ -25,10 +27,31 @@ interface LinkedLease {
   confirmUnleased(signal: AbortSignal): Promise<unknown>;
 }
 
+export interface LeaseHost {
+  /** Returns an obstacle that concerns no running database, such as a missing one. */
+  findObstacle?(): Obstacle | undefined;
+  /** Returns the reason if the application may be writing to another file than the replicated one. */
+  findDiversion?(): string | undefined;
+}
+
+export interface BatchGate {
+  /** Call it after the batch's entries have been scanned. */
+  isOpen(): boolean;
+}
+
+export interface BatchGateOptions {
+  readonly runtime: Pick<Runtime, "clock" | "log">;
+  /** Absent for an image, whose rows are fixed, so that there are no later ones to hold back. */
+  readonly capture?: Pick<Capture, "holdLaterMarks" | "isHeld">;
+  /** Wakes the replication loop. */
+  readonly wake: () => void;
+}
+
 /** What the leases of a site must know about the directories of `--files`. */
 export interface LinkedFiles {
   /** Returns undefined if the broker has every new file. */
   storeNew(): Promise<void> | undefined;
+  createGate(site: SiteLink, options: BatchGateOptions): BatchGate;
   findObstacle(): Obstacle | undefined;
   findFault(): WriteFault | undefined;
   wake(): void;
@@ -42,8 +65,6 @@ interface MainTurn {
 }
 
 export class SiteLink {
-  /** Returns an obstacle that concerns no running database, such as a missing one. */
-  findOwnObstacle: () => Obstacle | undefined = () => undefined;
   /** Set for the database of `--files`. */
   files: LinkedFiles | undefined;
   private main: SiteLink | undefined;
@@ -55,7 +76,11 @@ export class SiteLink {
   /** The last ticket of this database's lease that this node revoked. */
   private revokedTicket = 0;
 
-  constructor(private readonly lease: LinkedLease) {}
+  constructor(private readonly lease: LinkedLease, private readonly host: LeaseHost = {}) {}
+
+  attachFiles(files: LinkedFiles): void {
+    this.files = files;
+  }
 
   follow(main: SiteLink, name: string): void {
     this.main = main;
@@ -78,7 +103,16 @@ export class SiteLink {
 
   /** Returns undefined unless this database's next batch must wait for files. */
   storeFilesFirst(): Promise<void> | undefined {
-    return this.listAll().find((link) => link !== this && link.files !== undefined)?.files?.storeNew();
+    return this.findOtherFiles()?.storeNew();
+  }
+
+  /** Returns undefined while the site has no files that this database's batches could name. */
+  createFilesGate(options: BatchGateOptions): BatchGate | undefined {
+    return this.findOtherFiles()?.createGate(this, options);
+  }
+
+  private findOtherFiles(): LinkedFiles | undefined {
+    return this.listAll().find((link) => link !== this && link.files !== undefined)?.files;
   }
 
   /** The migrations of this database and, for the main one, of its auxiliaries, which need the main lease too. */
@@ -145,7 +179,7 @@ export class SiteLink {
       const obstacle = auxiliary.lease.session.findLocalObstacle(now);
       if (obstacle !== undefined) return { ...obstacle, cause: `in ${name}, ${obstacle.cause}` };
     }
-    return this.findOwnObstacle() ?? this.findAuxiliaryFiles()?.findObstacle();
+    return this.host.findObstacle?.() ?? this.findAuxiliaryFiles()?.findObstacle();
   }
 
   /** Returns a fault of any database of the site. Only the main lease gives way, and the others follow it. */

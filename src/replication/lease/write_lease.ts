@@ -19,7 +19,7 @@ import {
 } from "../../core/write_lease_interface.ts";
 import { Mailboxes } from "./mailboxes.ts";
 import type { ReadWaiters } from "./read_waiters.ts";
-import { type LinkedSession, SiteLink } from "./site_link.ts";
+import { type LeaseHost, type LinkedSession, SiteLink } from "./site_link.ts";
 
 /** The part of the lease that belongs to one database session. */
 export interface LeaseSession extends LinkedSession {
@@ -82,10 +82,8 @@ export class NodeWriteLease implements WriteLease {
   /** Totals since the node started. */
   readonly counters = { acquired: 0, waitMs: 0, rewinds: 0, writesOutside: 0 };
   readonly behindListeners = new Set<() => void>();
-  readonly site: SiteLink = new SiteLink(this);
+  readonly site: SiteLink;
   isStopping = false;
-  /** Returns the reason if the application may be writing to another file than the replicated one. */
-  findDiversion: (() => string | undefined) | undefined;
   /** The latest session, which may have been closed. It is set before the node has finished starting. */
   session!: LeaseSession;
   readonly forwarding: Mailboxes;
@@ -96,7 +94,8 @@ export class NodeWriteLease implements WriteLease {
   /** The durations of the latest waits that included a round trip to the stream. */
   private readonly roundTrips: number[] = [];
 
-  constructor(private readonly clock: Clock) {
+  constructor(private readonly clock: Clock, private readonly host: LeaseHost = {}) {
+    this.site = new SiteLink(this, host);
     this.forwarding = new Mailboxes(clock, (concerns) => {
       if (concerns === "holder" || this.waiters.size > 0) this.session.wake();
     });
@@ -209,7 +208,7 @@ export class NodeWriteLease implements WriteLease {
   }
 
   private toConfirmation(sequence: number): Confirmation {
-    const diversion = this.findDiversion?.();
+    const diversion = this.host.findDiversion?.();
     if (diversion !== undefined) throw new OutcomeUnknownError("aborted", diversion);
     return { position: formatPosition({ cluster: this.cluster, sequences: [sequence] }) };
   }

@@ -35,7 +35,7 @@ export class IdTurn {
   constructor(private readonly options: IdTurnOptions) {}
 
   get isActive(): boolean {
-    return !this.options.engine.applier.hasPendingMigration && (this.isWanted || this.current !== undefined);
+    return !this.options.engine.applier.migration.isPending && (this.isWanted || this.current !== undefined);
   }
 
   get needsLease(): boolean {
@@ -45,7 +45,7 @@ export class IdTurn {
 
   private get current(): Announcement | undefined {
     const { publishers: [publisher], applier } = this.options.engine;
-    if (this.announced?.epoch !== publisher?.lastSent?.epoch || applier.hasPendingMigration) this.announced = undefined;
+    if (this.announced?.epoch !== publisher?.lastSent?.epoch || applier.migration.isPending) this.announced = undefined;
     return this.announced;
   }
 

@@ -42,6 +42,7 @@ import { abandonImage, findUncopyable } from "./origin_jobs.ts";
 import { locateImage, removeImage } from "./packed_image.ts";
 import { MigrationReceiver, type ReceiverOptions } from "./receiver.ts";
 import { MigrationSender } from "./sender.ts";
+import type { MigrationView } from "../apply/migration_view.ts";
 
 const POLL_INTERVAL_MS = 50;
 /** Without the lease, nothing shows where a migration ends. It counts as finished this long after its last step. */
@@ -73,10 +74,12 @@ export interface MigrationsOptions extends Omit<MigrationJobsOptions, "runtime">
   readonly maySendImages: () => boolean | undefined;
 }
 
-export class Migrations implements LeaseMigrations {
+export class Migrations implements LeaseMigrations, MigrationView {
   readonly jobs: MigrationJobs;
   readonly receiver: MigrationReceiver;
   readonly history: HistoryCheck;
+  canRenumber = false;
+  collisions: Renumbering | undefined;
   private readonly sender: MigrationSender;
   private readonly idTurn: IdTurn;
   private readonly renumbering: Renumbering;
@@ -106,7 +109,14 @@ export class Migrations implements LeaseMigrations {
     this.sender = new MigrationSender({ ...options, jobs, receiver });
     this.renumbering = new Renumbering({ ...options, jobs, isAllowed: () => receiver.allowsRenumbering() });
     this.idTurn = new IdTurn(options);
-    options.engine.mayPublish = (isAnnounced) => this.idTurn.mayPublish(isAnnounced);
+  }
+
+  get isPending(): boolean {
+    return this.pending !== undefined;
+  }
+
+  mayPublish(isAnnounced: boolean): boolean {
+    return this.idTurn.mayPublish(isAnnounced);
   }
 
   get state(): MigrationState {
@@ -235,8 +245,14 @@ export class Migrations implements LeaseMigrations {
       this.receiver.arrived = undefined;
       this.mayHaveFiles = false;
     }
-    const hasIdWork = (!capture.isHoldingForMigration && this.renumbering.step()) || this.idTurn.isActive;
+    const hasIdWork = (!capture.isHoldingForMigration && this.stepRenumbering()) || this.idTurn.isActive;
     return this.pending !== undefined || migratingNode !== undefined || hasIdWork ? POLL_INTERVAL_MS : Infinity;
+  }
+
+  private stepRenumbering(): boolean {
+    this.canRenumber = true;
+    if (this.options.engine.publishers.length === 1) this.collisions = this.renumbering;
+    return this.renumbering.step();
   }
 
   private get isLoaded(): boolean {
@@ -248,7 +264,7 @@ export class Migrations implements LeaseMigrations {
   }
 
   private load(): void {
-    const { db, engine } = this.options;
+    const { db } = this.options;
     const pending = readPendingMigration(db);
     const appliedImage = pending && readMetadata(db, APPLIED_IMAGE_KEY);
     if (pending === undefined || appliedImage !== this.appliedImage) {
@@ -258,7 +274,6 @@ export class Migrations implements LeaseMigrations {
     if (pending !== undefined) this.withdrawnInEpoch = undefined;
     else if (this.pending !== undefined) this.options.lease.site.wakeMain();
     [this.pending, this.appliedImage, this.readAt] = [pending, appliedImage, this.describeScan()];
-    engine.applier.hasPendingMigration = pending !== undefined;
   }
 
   private write(change: () => void): void {

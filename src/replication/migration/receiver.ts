@@ -61,7 +61,7 @@ export class MigrationReceiver {
       const chunk = decodeChunk(delivery.message.frame);
       // A database that was replaced by an older copy receives its own migration like any other.
       const { nodeId, applier } = this.options.engine;
-      const isOwn = delivery.message.origin === nodeId && applier.hasPendingMigration;
+      const isOwn = delivery.message.origin === nodeId && applier.migration.isPending;
       const isDone = commitsMigration(delivery)
         ? index === 0 && (delivery.message.origin === nodeId || this.checkFileAge()) && this.commit(chunk, isOwn)
         : delivery.sequence <= this.storedSequence || this.store(chunk, isOwn);

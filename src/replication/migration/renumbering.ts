@@ -31,8 +31,6 @@ export class Renumbering implements CollisionHandler {
   /** Returns true while apply waits for the job. */
   step(): boolean {
     const { next, options: { db, engine, link, jobs } } = this;
-    if (engine.publishers.length === 1) engine.applier.collisions = this;
-    engine.applier.parkedTables.canRenumber = true;
     if (engine.applier.parkedTables.awaitsRenumbering) {
       jobs.start("renumberForParked", undefined, () => db.walGuard?.syncWal());
       return true;

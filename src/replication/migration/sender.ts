@@ -7,7 +7,6 @@ import type { MessageKind } from "../../wire/change.ts";
 import { encodeChunk, type ImageHeader, MAX_CHUNK_HEADER_BYTES } from "../../wire/image_codec.ts";
 import type { LeaseRecord } from "../../wire/lease_records.ts";
 import { MAX_HEADER_BYTES } from "../../wire/message_codec.ts";
-import { FilesGate } from "../../parts/uploads/files_gate.ts";
 import type { LeaseEngine } from "../lease/context.ts";
 import type { NodeWriteLease } from "../lease/write_lease.ts";
 import type { MessageNumber } from "../stream/publisher.ts";
@@ -15,6 +14,7 @@ import type { JobSettings } from "./job_context.ts";
 import type { MigrationJobs } from "./jobs.ts";
 import { locateImage, readRange } from "./packed_image.ts";
 import type { MigrationReceiver } from "./receiver.ts";
+import type { BatchGate } from "../lease/site_link.ts";
 
 /** Random IDs of this size fit in a varint. */
 const ID_BYTES = 6;
@@ -35,7 +35,7 @@ interface Outgoing {
   readonly exported: ExportedState;
   isRecorded: boolean;
   /** Like other rows, the image must not precede the files that it names. */
-  readonly files: FilesGate;
+  files?: BatchGate | undefined;
   /** The next byte to send in the current epoch, or "committed" after the last message. */
   offset: number | "committed";
 }
@@ -81,20 +81,13 @@ export class MigrationSender {
   }
 
   private export(): void {
-    const { jobs, lease: { site }, runtime, runtime: { random }, wake } = this.options;
-    // The export fixes the rows, so the gate has no later ones to hold back.
-    const files = new FilesGate({
-      runtime,
-      site,
-      wake,
-      engine: { capture: { holdLaterMarks() {}, isHeld: () => false } },
-    });
+    const { jobs, runtime: { random } } = this.options;
     const id = random.bytes(ID_BYTES).reduce((id, byte) => id * 256 + byte, 0);
-    jobs.start("exportMigration", id, (image) => this.outgoing = { ...image, files, isRecorded: false, offset: 0 });
+    jobs.start("exportMigration", id, (image) => this.outgoing = { ...image, isRecorded: false, offset: 0 });
   }
 
   private sendChunks(outgoing: Outgoing): void {
-    const { db, settings, engine } = this.options;
+    const { db, settings, engine, lease, runtime, wake } = this.options;
     const { header, exported } = outgoing;
     const publisher = engine.publishers[0]!;
     while (outgoing.offset !== "committed" && publisher.canSend) {
@@ -108,7 +101,8 @@ export class MigrationSender {
         outgoing.offset += data.length;
         continue;
       }
-      if (!outgoing.files.isOpen()) return;
+      outgoing.files ??= lease.site.createFilesGate({ runtime, wake });
+      if (outgoing.files?.isOpen() === false) return;
       // After a power failure, this record proves that the file still has everything in the image.
       if (!outgoing.isRecorded) transaction(db, "IMMEDIATE", () => updatePendingMigration(db, () => ({ exported })));
       outgoing.isRecorded = true;

@@ -73,15 +73,20 @@ export interface LastCommits {
   readonly wasBookkeeping?: boolean;
 }
 
-/** Checkpoints a large WAL and truncates the WAL when the database is idle. */
-export class WalCheckpointer {
+interface CheckpointOptions {
   /**
    * True from a replacement of the file until the WAL is empty. A backup often has a rollback journal, and opens in WAL
    * mode only because the WAL has pages. After a truncation, the open connections would lock out all later ones.
    */
-  isInherited = false;
+  readonly isInherited?: boolean | undefined;
   /** Called after a checkpoint has written to the main file. */
-  onCheckpoint: (() => void) | undefined;
+  readonly onCheckpoint?: () => void;
+  readonly version?: string;
+}
+
+/** Checkpoints a large WAL and truncates the WAL when the database is idle. */
+export class WalCheckpointer {
+  private isInherited: boolean;
   private readonly noopCheckpoint: Statement;
   private readonly passiveCheckpoint: Statement;
   private readonly truncateCheckpoint: Statement;
@@ -103,8 +108,9 @@ export class WalCheckpointer {
   /** If Marmot's own SQLite has the bug, its checkpoints need protection. */
   private readonly needsGuard: boolean;
 
-  constructor(private readonly db: Database, runtime: Runtime, version: string = sqliteVersion()) {
-    this.needsGuard = hasWalResetBug(version);
+  constructor(private readonly db: Database, runtime: Runtime, private readonly options: CheckpointOptions = {}) {
+    this.isInherited = options.isInherited === true;
+    this.needsGuard = hasWalResetBug(options.version ?? sqliteVersion());
     this.clock = runtime.clock;
     this.transactions = runtime.openTransactions?.(db.path);
     this.noopCheckpoint = prepareCheckpoint(db, "NOOP");
@@ -231,7 +237,7 @@ export class WalCheckpointer {
     this.db.walGuard?.syncWal();
     this.requireSameFile();
     const counts = this.run(this.passiveCheckpoint);
-    this.onCheckpoint?.();
+    this.options.onCheckpoint?.();
     return counts;
   }
 

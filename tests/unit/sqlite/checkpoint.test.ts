@@ -41,14 +41,13 @@ test("a short pause leaves the WAL in place, but a backup that replaces the file
 });
 
 test("the WAL of a replaced file is truncated only after the application has disconnected", async () => {
-  await using fixture = await createFixture();
+  await using fixture = await createFixture({ isInherited: true });
   const { app, wal } = fixture;
   const isTruncated = (hasConnections: boolean) => {
     [fixture.hasConnections, fixture.now] = [hasConnections, fixture.now + IDLE_MS];
     wal.step(LONG_AGO, false);
     return fixture.walBytes() === 0;
   };
-  wal.isInherited = true;
   assert.equal(isTruncated(true), false);
   wal.discardOldWal();
   assert.deepEqual([true, false].map(isTruncated), [false, true]);
@@ -104,7 +103,7 @@ test(
     // Before 3.51, SQLite treats an unknown mode as PASSIVE.
     db.prepare = (sql) => prepare(sql.replace("NOOP", "PASSIVE"));
     const runtime = { clock: { now: () => fixture.now += IDLE_MS }, openTransactions };
-    const wal = new WalCheckpointer(db, runtime as unknown as Runtime, "3.50.2");
+    const wal = new WalCheckpointer(db, runtime as unknown as Runtime, { version: "3.50.2" });
     const { size } = statSync(db.path);
     wal.step(LONG_AGO, true);
     assert.equal(statSync(db.path).size, size);
@@ -115,7 +114,7 @@ test(
 );
 
 /** Creates a database with one commit in its WAL, and a virtual clock that advances each time it is read. */
-async function createFixture() {
+async function createFixture({ isInherited = false } = {}) {
   const folder = await tempFolder();
   const path = folder.file("app.db");
   const app = openDatabase(path);
@@ -135,7 +134,7 @@ async function createFixture() {
   const hasConnections = () => state.hasConnections;
   const runtime = { clock: { now }, openTransactions: () => ({ reading, writing: () => false, hasConnections }) };
   return Object.assign(state, {
-    wal: new WalCheckpointer(db, runtime as unknown as Runtime),
+    wal: new WalCheckpointer(db, runtime as unknown as Runtime, { isInherited }),
     async [Symbol.asyncDispose]() {
       db.close();
       app.close();

@@ -92,7 +92,7 @@ test("checkpoints are guarded if Marmot's own SQLite has the bug, and still empt
   const protect = guard.protect.bind(guard);
   let guarded = 0;
   guard.protect = () => (guarded++, protect());
-  new WalCheckpointer(db, RUNTIME, "3.50.4").step(IDLE, false);
+  new WalCheckpointer(db, RUNTIME, { version: "3.50.4" }).step(IDLE, false);
   assert.ok(guarded > 0);
   assert.equal(statSync(folder.file("app.db-wal")).size, 0);
   db.close();
