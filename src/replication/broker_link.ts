@@ -79,6 +79,10 @@ export class BrokerLink {
     this.tasks.push(new BacklogMonitor(this, engine, runtime, problems, this.options.isMigrating).run(signal));
   }
 
+  markClosed(): void {
+    this.isConnected = false;
+  }
+
   /** Resolves when the background tasks have ended. Abort the signal passed to `start` first. */
   finished(): Promise<unknown> {
     const report = (error: unknown) =>

@@ -60,7 +60,7 @@ export interface CaptureSchedulerOptions extends SharedParts, Pick<MirrorCapture
 
 export class CaptureScheduler {
   /** Set at shutdown, when capture no longer waits for a migration to end. */
-  isStopping = false;
+  private isStopping = false;
   /** The number of completed scans, and of those that found changes. */
   scans = 0;
   scansWithChanges = 0;
@@ -108,6 +108,10 @@ export class CaptureScheduler {
     return publishers.every(({ kind }, shard) =>
       kind === "ready" && capture.isBetweenBatches(shard) && !capture.hasUnread(shard)
     );
+  }
+
+  beginStop(): void {
+    this.isStopping = true;
   }
 
   requestScan(): void {
@@ -158,10 +162,8 @@ export class CaptureScheduler {
     this.isFileChecked = true;
     if (engine.hasUnloadedSchema) this.install();
     // Catch up first, so that the existing rows of virtual tables yield to the changes that are parked for them.
-    if (engine.requestedMirrors !== undefined && engine.publishers[0]?.kind === "ready") {
-      this.reinstallWith(engine.requestedMirrors);
-      engine.requestedMirrors = undefined;
-    }
+    const requested = engine.publishers[0]?.kind === "ready" ? engine.takeMirrorRequest() : undefined;
+    if (requested !== undefined) this.reinstallWith(requested);
     if (this.mirrors.sweep(now)) this.isScanRequested = true;
     if (this.undo.step(now, this.isHoldingForMigration || gaps.hasWork)) this.installUndo(now);
     this.isScanRequested ||= engine.hasUnscannedEntries;

@@ -123,7 +123,7 @@ export class Engine {
   /** Created by the first installation, if the option `mayRepairForeignKeys` is set. */
   foreignKeyRepair: ForeignKeyRepair | undefined;
   /** Set when the cluster starts to replicate virtual tables, until their installation is scheduled. */
-  requestedMirrors: MirrorRequest | undefined;
+  private requestedMirrors: MirrorRequest | undefined;
   /** True from a commit that corrects rows for a leased change until the next scan. No batch may start meanwhile. */
   hasUnscannedCorrections = false;
   /** True if installations record pending migrations. */
@@ -268,6 +268,12 @@ export class Engine {
   requestMirrors(setting: MirrorSetting): void {
     this.requestedMirrors = { ...this.requestedMirrors, [setting]: "publish" };
     this.options.wake();
+  }
+
+  takeMirrorRequest(): MirrorRequest | undefined {
+    const request = this.requestedMirrors;
+    this.requestedMirrors = undefined;
+    return request;
   }
 
   /** Changes the given settings for all later calls of `install`. */

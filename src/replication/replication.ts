@@ -344,14 +344,14 @@ export class Replication {
     await this.migrations.jobs.idle;
     this.engine.close();
     metadataBackup.update(this.engine.installed.version, commits.lastCommits.own, true);
-    this.link.isConnected = false;
+    this.link.markClosed();
     reporter.writeFinal();
     this.options.problems.clearAll();
   }
 
   /** Prepares for shutdown. If the broker is reachable, waits until the captured changes have been read back. */
   async drain(signal: AbortSignal): Promise<void> {
-    this.captureScheduler.isStopping = true;
+    this.captureScheduler.beginStop();
     if (this.running !== undefined && this.link.isConnected && !this.ended.signal.aborted) {
       await Promise.all([this.waitUntilAcknowledged(signal), this.waitUntil(() => !this.lease.willRelease, signal)]);
     }

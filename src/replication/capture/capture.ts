@@ -317,6 +317,10 @@ export class Capture {
     this.isHolding = isHolding;
   }
 
+  forgetBulkChanges(): void {
+    this.hasBulkChanges = false;
+  }
+
   isHeld(shard: number): boolean {
     return this.marks[this.findFirstUnreadMark(this.readers[shard]!)]?.isHeld === true;
   }

@@ -39,7 +39,6 @@ import { HistoryCheck, type HistoryCheckOptions } from "./history_check.ts";
 import { needsThread } from "./job_thread.ts";
 import { MigrationJobs, type MigrationJobsOptions } from "./jobs.ts";
 import { abandonImage, findUncopyable } from "./origin_jobs.ts";
-import { locateImage, removeImage } from "./packed_image.ts";
 import { MigrationReceiver, type ReceiverOptions } from "./receiver.ts";
 import { MigrationSender } from "./sender.ts";
 import type { MigrationView } from "../apply/migration_view.ts";
@@ -224,7 +223,7 @@ export class Migrations implements LeaseMigrations, MigrationView {
    * @returns the time until the next call is due, in milliseconds
    */
   step(now: number): number {
-    const { engine, capture, settings } = this.options;
+    const { engine, capture } = this.options;
     if (!capture.isHoldingForMigration) this.history.step();
     // A migration can still be pending when the operator switches to local schemas.
     const isTracking = engine.tracksMigrations || this.pending !== undefined;
@@ -241,8 +240,7 @@ export class Migrations implements LeaseMigrations, MigrationView {
     }
     if (migratingNode !== undefined) this.mayHaveFiles = true;
     else if (this.mayHaveFiles && !this.options.link.subscribers[0]?.queue.length) {
-      removeImage(locateImage(settings.folder));
-      this.receiver.arrived = undefined;
+      this.receiver.discardImage();
       this.mayHaveFiles = false;
     }
     const hasIdWork = (!capture.isHoldingForMigration && this.stepRenumbering()) || this.idTurn.isActive;
@@ -291,7 +289,7 @@ export class Migrations implements LeaseMigrations, MigrationView {
     if (isBulk || (schema.hasLocalChanges && schema.isApplied && !this.isDeclined)) {
       this.write(() => updatePendingMigration(db, () => ({})));
     }
-    capture.hasBulkChanges = false;
+    capture.forgetBulkChanges();
   }
 
   private chooseRoute(pending: PendingMigration, now: number): void {

@@ -14,7 +14,7 @@ import { findLaterChanges } from "../stream/read_ahead.ts";
 import type { JobSettings } from "./job_context.ts";
 import type { MigrationJobs } from "./jobs.ts";
 import { awaitsOwnMigration, UNSHARED_MIGRATION } from "./overlap.ts";
-import { locateImage, writeRange } from "./packed_image.ts";
+import { locateImage, removeImage, writeRange } from "./packed_image.ts";
 
 /** Applying needs room for the unpacked image, its rows in the WAL, and their place in the database. */
 const COPIES_ON_DISK = 3;
@@ -93,6 +93,11 @@ export class MigrationReceiver {
       this.ageCheck = "due";
     });
     return false;
+  }
+
+  discardImage(): void {
+    removeImage(locateImage(this.options.settings.folder));
+    this.arrived = undefined;
   }
 
   /** Renumbering also gives pending entries new stamps. Returns false until it is known that no resync is needed. */
