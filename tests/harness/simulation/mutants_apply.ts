@@ -165,8 +165,8 @@ export const APPLY: readonly Mutant[] = [
     "commit lost on a lock error",
     "a detected commit is scanned even if the next statement fails on a lock",
     "replication/capture_scheduler",
-    "if (commits.pollForCommit(now)) [this.isScanRequested, this.isFileChecked] = [true, false];",
-    "const seen = commits.pollForCommit(now) && engine.applier.isSameFile(); this.isScanRequested ||= seen;",
+    "if (commits.pollForCommit(now)) {\n      [this.isScanRequested, this.isFileChecked] = [true, false];",
+    "if (commits.pollForCommit(now) && engine.applier.isSameFile()) { this.isScanRequested = true;",
   ),
   mutant(
     "replaced file not detected",
