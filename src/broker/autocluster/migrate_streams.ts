@@ -23,6 +23,7 @@ import { connectTransport } from "../../nats/transport.ts";
 import { BrokerUnreachableError } from "../../core/errors.ts";
 import { retry, type RetryPolicy } from "../../core/retry.ts";
 import { systemClock } from "../../runtime/system_runtime.ts";
+import { untilAborted } from "../../core/async.ts";
 
 const API_TIMEOUT_MS = 10_000;
 const CHUNK_BYTES = 256 * 1024;
@@ -79,17 +80,9 @@ export async function copyStreams(
   to: JetStreamSession,
   options: CopyOptions,
 ): Promise<StreamInfo[]> {
-  const { signal } = options;
-  signal.throwIfAborted();
-  const { promise: aborted, reject } = Promise.withResolvers<never>();
-  const abort = () => reject(signal.reason);
-  signal.addEventListener("abort", abort, { once: true });
-  try {
-    // After an abort, pending requests end when the caller closes the connections.
-    return await Promise.race([copyAll(from, to, options), aborted]);
-  } finally {
-    signal.removeEventListener("abort", abort);
-  }
+  options.signal.throwIfAborted();
+  // After an abort, pending requests end when the caller closes the connections.
+  return await untilAborted(copyAll(from, to, options), options.signal);
 }
 
 async function copyAll(

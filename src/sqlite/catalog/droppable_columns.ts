@@ -3,7 +3,7 @@
  * changelog/triggers.ts.
  */
 import { isStatementRejected, openDatabase } from "../driver/connection.ts";
-import { findTopLevel, stripComments } from "./sql_scanner.ts";
+import { splitFirstList, stripComments } from "./sql_scanner.ts";
 import { fold, id, unquote } from "../driver/quote.ts";
 import { PREFIX, type Table } from "./introspect.ts";
 import { hasDerivedKey, listStoredColumns } from "./keyless_tables.ts";
@@ -43,14 +43,7 @@ function mayBeReferenced(definitions: readonly string[], column: string): boolea
 
 /** Splits a CREATE TABLE statement into its case-folded column and constraint definitions. */
 export function splitDefinitions(sql: string): string[] {
-  const plain = fold(stripComments(sql));
-  const found: string[] = [];
-  for (let from = findTopLevel(plain, 0, (char) => char === "(") + 1;;) {
-    const end = findTopLevel(plain, from, (char) => char === "," || char === ")");
-    found.push(plain.slice(from, end).trim());
-    if (plain[end] === ")") return found;
-    from = end + 1;
-  }
+  return splitFirstList(fold(stripComments(sql))).items.map((definition) => definition.trim());
 }
 
 /**

@@ -42,14 +42,17 @@ export function tokenize(sql: string): string[] {
  * @param text A CREATE INDEX statement from sqlite_schema, which is known to be valid.
  */
 export function parseIndexSql(text: string): IndexParts {
-  const sql = stripComments(text);
-  const open = findTopLevel(sql, 0, (char) => char === "(");
-  const terms: string[] = [];
-  let from = open + 1;
-  for (;;) {
+  const { items, rest } = splitFirstList(stripComments(text));
+  return { terms: items.map((term) => term.trim().replace(/\s+(ASC|DESC)$/i, "")), where: parseWhere(rest) };
+}
+
+/** Returns the items of the first parenthesized list as written, and the text that follows the list. */
+export function splitFirstList(sql: string): { readonly items: string[]; readonly rest: string } {
+  const items: string[] = [];
+  for (let from = findTopLevel(sql, 0, (char) => char === "(") + 1;;) {
     const end = findTopLevel(sql, from, (char) => char === "," || char === ")");
-    terms.push(sql.slice(from, end).trim().replace(/\s+(ASC|DESC)$/i, ""));
-    if (sql[end] === ")") return { terms, where: parseWhere(sql.slice(end + 1)) };
+    items.push(sql.slice(from, end));
+    if (sql[end] === ")") return { items, rest: sql.slice(end + 1) };
     from = end + 1;
   }
 }

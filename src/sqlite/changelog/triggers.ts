@@ -7,7 +7,7 @@
  */
 import { OP_DELETE, OP_INSERT, OP_UPDATE } from "../../wire/change.ts";
 import { listStoredColumns } from "../catalog/keyless_tables.ts";
-import { findTopLevel } from "../catalog/sql_scanner.ts";
+import { splitFirstList } from "../catalog/sql_scanner.ts";
 import { fold, id, unquote } from "../driver/quote.ts";
 import { PREFIX, type Table, type UniqueConstraint } from "../catalog/introspect.ts";
 import { type ColumnFallback, constantRowSql, fallbackRowSql } from "./column_fallback.ts";
@@ -313,26 +313,14 @@ const NEW_COLUMN = /\bNEW\.("(?:[^"]|"")*"|`(?:[^`]|``)*`|\[[^\]]*\]|[^\s,()]+)/
  * After dropping b and renaming c to b, two references are named b. Only the renamed column is returned.
  */
 export function parseTriggerColumns(sql: string): [oldName: string, newName: string][] {
-  const open = findTopLevel(sql, 0, (char) => char === "(");
-  const names = list(sql, open).slice(1).map((name) => name.slice("val_".length));
-  const close = findTopLevel(sql, open + 1, (char) => char === ")");
-  const values = [...sql.slice(close).matchAll(NEW_COLUMN)].map(([, name]) => unquote(name!));
+  const { items, rest } = splitFirstList(sql);
+  const names = items.slice(1).map((name) => unquote(name.trim()).slice("val_".length));
+  const values = [...rest.matchAll(NEW_COLUMN)].map(([, name]) => unquote(name!));
   const isRenamed = names.map((name, i) => fold(name) !== fold(values[i]!));
   const taken = new Set(values.filter((_, i) => isRenamed[i]).map(fold));
   return names.map((name, i): [string, string] => [name, values[i]!]).filter(([name], i) =>
     isRenamed[i] || !taken.has(fold(name))
   );
-}
-
-/** Parses the parenthesized list of names that starts at position `open`. */
-function list(sql: string, open: number): string[] {
-  const items: string[] = [];
-  for (let from = open + 1;;) {
-    const end = findTopLevel(sql, from, (char) => char === "," || char === ")");
-    items.push(unquote(sql.slice(from, end).trim()));
-    if (sql[end] === ")") return items;
-    from = end + 1;
-  }
 }
 
 /** Splits a capture trigger's name into its original table and its suffix. Returns undefined for any other name. */

@@ -1,5 +1,5 @@
 /** Parses and normalizes schema SQL, so that comparisons ignore quoting, case, comments and whitespace. */
-import { CONSTRAINT_KEYWORDS, findTopLevel, stripComments, tokenize } from "../catalog/sql_scanner.ts";
+import { CONSTRAINT_KEYWORDS, splitFirstList, stripComments, tokenize } from "../catalog/sql_scanner.ts";
 import { fold, unquote } from "../driver/quote.ts";
 
 const LEADING_NAME_PATTERN = /^\s*("(?:[^"]|"")*"|`(?:[^`]|``)*`|\[[^\]]*\]|[\w$\u0080-\uffff]+)/u;
@@ -32,14 +32,12 @@ export function parseTable(sql: string): ParsedTable {
     return { name: unquote(LEADING_NAME_PATTERN.exec(text)?.[1] ?? ""), text: text.trim(), tokens: tokenize(text) };
   };
   if (isVirtual) return { isVirtual, columns, constraints, options: parseClause(plain) };
-  for (let from = findTopLevel(plain, 0, (char) => char === "(") + 1;;) {
-    const end = findTopLevel(plain, from, (char) => char === "," || char === ")");
-    const part = parseClause(plain.slice(from, end));
+  const { items, rest } = splitFirstList(plain);
+  for (const part of items.map(parseClause)) {
     if (CONSTRAINT_KEYWORDS.includes(part.tokens[0]!)) constraints.set(JSON.stringify(part.tokens), part);
     else columns.set(fold(part.name), part);
-    if (plain[end] === ")") return { isVirtual, columns, constraints, options: parseClause(plain.slice(end + 1)) };
-    from = end + 1;
   }
+  return { isVirtual, columns, constraints, options: parseClause(rest) };
 }
 
 export function isVirtualTable(sql: string): boolean {

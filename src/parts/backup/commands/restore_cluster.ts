@@ -3,11 +3,11 @@ import { rm } from "node:fs/promises";
 import { join } from "node:path";
 import { SiteMarker } from "../snapshot/site_mark.ts";
 import { blame } from "../restore/site_recovery.ts";
-import { ClusterRestore, type ClusterRestoreOptions } from "../restore/cluster_restore.ts";
+import { ClusterRestore, type ClusterRestoreOptions, restoreError } from "../restore/cluster_restore.ts";
 import { listNodesWithout, VERSION_6_FEATURE } from "../../../cluster/node_report.ts";
 import type { Broker } from "../../../core/broker_interface.ts";
 import { readDatabaseClusterId } from "../../../cluster/membership.ts";
-import { errorMessage, EXIT, MarmotError } from "../../../core/errors.ts";
+import { errorMessage, EXIT } from "../../../core/errors.ts";
 import { SCHEMA_MODE_KEY } from "../../../schema/cluster_schema.ts";
 import {
   findDatabase,
@@ -487,8 +487,4 @@ function findSkippedTables(past: Manifest, { tables = [] }: Manifest, stale: rea
 function requireSameCluster(dbPath: string, { snapshot }: RecoveryPoint, { description }: Store): void {
   if (readDatabaseClusterId(dbPath) === snapshot.cluster) return;
   throw restoreError(`the snapshots in ${description} belong to another cluster. Use --to to restore one to a file`);
-}
-
-function restoreError(reason: string): MarmotError {
-  return new MarmotError(`Cannot restore the cluster: ${reason}.`, EXIT.refused);
 }

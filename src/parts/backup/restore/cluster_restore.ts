@@ -384,7 +384,7 @@ function markForRecheck({ liveTable, rows }: TablePair, key: readonly SqlValue[]
   rows.set(serializeKey(key, liveTable.collations), key);
 }
 
-function restoreError(reason: string): MarmotError {
+export function restoreError(reason: string): MarmotError {
   return new MarmotError(`Cannot restore the cluster: ${reason}.`, EXIT.refused);
 }
 
