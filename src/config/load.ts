@@ -10,7 +10,6 @@ import { redactValue, stripUserInfo } from "../core/redaction.ts";
 import { findConflicts, separateCredentials } from "./validate.ts";
 import type { EffectiveConfig, Origin } from "./effective.ts";
 import { didYouMean, suggest } from "./suggest.ts";
-import { findKeyPosition } from "./toml_position.ts";
 import { describeGoOption } from "./go_options.ts";
 
 /** Variables that Kubernetes injects when the namespace has a service named marmot or marmot-something. */
@@ -193,4 +192,35 @@ function redact(option: ConfigOption, text: string): string {
 function describeValue(option: ConfigOption, value: unknown): string {
   const hide = (_: string, element: unknown) => typeof element === "string" ? redact(option, element) : element;
   return typeof value === "bigint" || value instanceof Date ? String(value) : JSON.stringify(value, hide);
+}
+
+interface Position {
+  /** One-based. */
+  readonly line: number;
+  /** One-based. */
+  readonly column: number;
+}
+
+/** Finds a top-level key of the parsed `text`. The parser reports positions only for syntax errors. */
+function findKeyPosition(text: string, key: string): Position {
+  const escaped = key.replace(/[.*+?^${}()|[\]\\]/g, "\\$&");
+  const keyAtStart = new RegExp(`^(\\s*(?:\\[{1,2}\\s*)?)["']?${escaped}["']?\\s*[=.\\]]`);
+  const lines = text.split("\n");
+  for (const [index, line] of lines.entries()) {
+    const found = keyAtStart.exec(line);
+    if (found !== null && isCompleteToml(lines.slice(0, index).join("\n"))) {
+      return { line: index + 1, column: (found[1]?.length ?? 0) + 1 };
+    }
+  }
+  return { line: 1, column: 1 }; // The key is written with escape sequences.
+}
+
+/** Returns false if the text ends inside a multi-line string or array, where a line may only resemble a key. */
+function isCompleteToml(start: string): boolean {
+  try {
+    parseToml(start);
+    return true;
+  } catch {
+    return false;
+  }
 }

@@ -3,13 +3,13 @@ import process from "node:process";
 import type { Database } from "../core/database_interface.ts";
 import { errorMessage, MarmotError } from "../core/errors.ts";
 import { MAX_ID_BLOCK } from "../core/defaults.ts";
-import { formatCommand, formatCount } from "../core/format.ts";
+import { formatBytes, formatCommand, formatCount } from "../core/format.ts";
 import { isBrokerOutage, type ProblemCode } from "../core/problems.ts";
 import type { Runtime } from "../core/runtime_interface.ts";
 import { hasInternalTables, readMetadata } from "../sqlite/catalog/internal_tables.ts";
 import { schemaVersion } from "../sqlite/catalog/introspect.ts";
 import { BUSY_TIMEOUT_MS, locateReplicated, openFile, sqliteProblem } from "../sqlite/driver/connection.ts";
-import { journalMode } from "../sqlite/driver/pragmas.ts";
+import { journalMode, readDatabaseSize } from "../sqlite/driver/pragmas.ts";
 import type { RenumberedTable } from "../sqlite/metadata/conflicts.ts";
 import { type Inclusion, readInclusions } from "../sqlite/metadata/included_tables.ts";
 import { SCHEMA_MODE_METADATA_KEY } from "../sqlite/metadata/restored_settings.ts";
@@ -17,7 +17,7 @@ import { SchemaHistory } from "../sqlite/metadata/schema_history.ts";
 import { readBackupFile } from "../state/backup_file.ts";
 import { findDatabase, toCommandError, withDatabase } from "../state/data_directory.ts";
 import { listIncomplete, readStatus, type StatusReport } from "../state/status.ts";
-import { readVerifyFile } from "../state/verify_report.ts";
+import { findUncomparedInclusions, readVerifyFile, type VerifyFile } from "../state/verify_report.ts";
 import { checkBackup } from "./backup_check.ts";
 import { checkConnections } from "./connection_check.ts";
 import { buildFindings, describeOrphans, type FindingItem, type Findings, type Observations } from "./findings.ts";
@@ -25,9 +25,7 @@ import { hasIdleLeaseTriggers } from "./lease_triggers.ts";
 import { findOrphans, isCaughtUp } from "./orphan_check.ts";
 import { checkProxy, checkProxySettings, isBehindMainProxy } from "./proxy_check.ts";
 import { checkSchema, listExcludedTables, type TableSettings } from "./schema_check.ts";
-import { checkFreePages } from "./space_check.ts";
 import { checkTimestampConflicts } from "./timestamp_conflicts.ts";
-import { checkVerification } from "./verification_check.ts";
 import { CHANGED_PATHS_TABLE } from "../core/table_filter.ts";
 import { readSchemaSetting } from "../schema/cluster_schema.ts";
 import { mayCopyMigrations } from "../sqlite/metadata/pending_migration.ts";
@@ -36,6 +34,9 @@ import { readSchemaObjects } from "../sqlite/ddl/schema_objects.ts";
 import { readEffectiveFilter } from "../sqlite/metadata/backup_metadata.ts";
 import { describeUnmatchedPatterns } from "./pattern_check.ts";
 import { describeContested } from "./coordination.ts";
+
+/** Less than this is not worth an operator's time. */
+const MIN_FREE_BYTES = 50_000_000;
 
 /** The settings to assume where the node has not recorded its own. */
 export interface DoctorSettings extends TableSettings {
@@ -211,4 +212,23 @@ function observeDatabase(report: StatusReport, settings: DoctorSettings, busyTim
   } catch (error) {
     throw toCommandError(report.db, error);
   }
+}
+
+/** Detects a database file that consists mostly of free pages. VACUUM changes no rows, so it is not replicated. */
+function checkFreePages(db: Database): Observations {
+  const { bytes, usedBytes } = readDatabaseSize(db);
+  const freeBytes = bytes - usedBytes;
+  if (freeBytes < Math.max(usedBytes, MIN_FREE_BYTES)) return {};
+  return { free_pages: [{ detail: `${db.path}: ${formatBytes(freeBytes)} of ${formatBytes(bytes)}` }] };
+}
+
+/** Reports the tables that differ between nodes, or that may differ because they were excluded. */
+function checkVerification(file: VerifyFile, inclusions: readonly Inclusion[]): Observations {
+  const total = file.last?.differences ?? 0;
+  return {
+    differing_rows:
+      file.differingTables?.map(({ table, rows }) => ({ table, rows, detail: formatCount(rows, "row") })) ??
+        (total > 0 ? [{ rows: total }] : []),
+    uncompared_tables: findUncomparedInclusions(file, inclusions).map(({ table }) => ({ table })),
+  };
 }

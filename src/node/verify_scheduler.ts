@@ -26,8 +26,7 @@ import {
 } from "../state/verify_report.ts";
 import type { NodeStatus } from "../state/status.ts";
 import { findOrphans, isCaughtUp } from "../doctor/orphan_check.ts";
-import { isConclusive, updateDifferingTables } from "./differing_tables.ts";
-import { listUncomparedTables } from "./uncompared_tables.ts";
+import { isConclusive, listUncomparedTables, updateDifferingTables } from "./differing_tables.ts";
 import { toDisplayValue } from "../wire/change.ts";
 import { DAMAGE_REASON } from "../state/damage_marker.ts";
 

@@ -12,7 +12,7 @@ import {
 } from "../../broker/server/cluster_topology.ts";
 import { type ListedNode, listNodes, removeFromDirectory } from "../../cluster/node_directory.ts";
 import { listVanished, removeVanished, type VanishedNode } from "../../cluster/vanished_nodes.ts";
-import type { Registry } from "../../core/broker_interface.ts";
+import type { Broker, Registry } from "../../core/broker_interface.ts";
 import { EXIT, MarmotError } from "../../core/errors.ts";
 import { SHORT_ID_LENGTH } from "../../core/format.ts";
 import { findDatabase } from "../../state/data_directory.ts";
@@ -20,10 +20,11 @@ import { readMemberFile } from "../../state/membership_file.ts";
 import { awaitConfirmation } from "./invitations.ts";
 import { findNodeByName, withBroker } from "./connect.ts";
 import type { CommandContext } from "./context.ts";
-import { findAuxiliaryEntries, forgetSitePart } from "./forget_site.ts";
 import type { Report } from "./output.ts";
 import { publishDeparture } from "../../broker/gateway/departed_keys.ts";
 import { isCandidateReachable } from "../../broker/autocluster/candidates.ts";
+import { DATABASES_KEY, DIRECTORIES_KEY, openAuxiliaryBroker } from "../../cluster/site_databases.ts";
+import { FILES_DATABASE } from "../../state/site_file.ts";
 
 const REPLACE_SECRET = "Run `marmot cluster shrink`, forget the node, then run `marmot cluster grow`";
 const SEE_MANUAL = 'See "Revoking access" in docs/operate/security.md';
@@ -182,4 +183,50 @@ async function revokeKey(
     ),
     ...offline.map((name) => `${name} is offline and will apply the revocation when it returns.`),
   ];
+}
+
+/** Lets nodes write without a database or a directory. Returns undefined if the site has none of that name. */
+async function forgetSitePart(registry: Registry, given: string): Promise<Report | undefined> {
+  const name = await removeDatabase(registry, given) ?? await removeDirectory(registry, given);
+  if (name === undefined) return undefined;
+  const notes = [
+    `The site no longer requires ${name}. Its files and backups are kept.`,
+    "Remove it from every node's command, because a node that starts with it adds it again.",
+  ];
+  return { text: notes.join("\n"), json: { name, notes } };
+}
+
+async function removeDatabase(registry: Registry, given: string): Promise<string | undefined> {
+  const names = await DATABASES_KEY.get(registry);
+  // A database that is named after an option cannot be an operand with its dashes.
+  const name = [given, `--${given}`].find((candidate) => names.includes(candidate));
+  if (name === undefined) return undefined;
+  if (name === FILES_DATABASE) await DIRECTORIES_KEY.set(registry, []);
+  await DATABASES_KEY.update(registry, (names) => names.filter((other) => other !== name));
+  return name;
+}
+
+/** The trailing slash is needed only for a directory that is named like a database. */
+async function removeDirectory(registry: Registry, given: string): Promise<string | undefined> {
+  const name = given.replace(/\/$/, "");
+  if (!(await DIRECTORIES_KEY.get(registry)).includes(name)) return undefined;
+  await DIRECTORIES_KEY.update(registry, (names) => names.filter((other) => other !== name));
+  return `${name}/`;
+}
+
+/** Finds a node's entries in the node directories of the other databases, in which it has other IDs. */
+async function findAuxiliaryEntries(
+  { runtime, signal }: CommandContext,
+  main: Broker,
+  node: Pick<ListedNode, "id">,
+): Promise<{ readonly registry: Registry; readonly entry: ListedNode }[]> {
+  const find = async (name: string) => {
+    const broker = await openAuxiliaryBroker(main, name);
+    const entries = await listNodes(broker, runtime, signal);
+    return entries.filter(({ mainNode }) => mainNode === node.id).map((entry) => ({
+      registry: broker.registry,
+      entry,
+    }));
+  };
+  return (await Promise.all((await DATABASES_KEY.get(main.registry)).map(find))).flat();
 }

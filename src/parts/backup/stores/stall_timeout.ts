@@ -1,9 +1,9 @@
 /** Times out store requests that make no progress, regardless of how long they take in total. */
+import { readdir, readFile, readlink } from "node:fs/promises";
 import { env } from "node:process";
 import { sleepUnlessAborted } from "../../../core/async.ts";
 import type { Clock } from "../../../core/runtime_interface.ts";
 import { getTrustOptions } from "./extra_authorities.ts";
-import { readSendQueues } from "./send_queues.ts";
 import { systemClock } from "../../../runtime/system_runtime.ts";
 import { concatBytes } from "../../../wire/bytes.ts";
 
@@ -124,4 +124,25 @@ function listPorts(url: string | URL): number[] {
 
 function stallError(silentMs: number): Error {
   return new Error(`it sent nothing for ${Math.round(silentMs / 1_000)} seconds`);
+}
+
+/**
+ * Returns the bytes that the peer has not yet acknowledged, by socket, for this process's TCP connections to one of
+ * `ports`. Sockets without such bytes are omitted. The result is empty where Linux's /proc cannot be read.
+ * They show the progress of an upload, of which `fetch` reports none.
+ */
+async function readSendQueues(ports: readonly number[]): Promise<Map<string, number>> {
+  // A file is missing on other systems, without IPv6, or if its descriptor has just been closed.
+  const orEmpty = (read: Promise<string>) => read.catch(() => "");
+  const descriptors = await readdir("/proc/self/fd").catch(() => []);
+  const open = new Set(await Promise.all(descriptors.map((name) => orEmpty(readlink(`/proc/self/fd/${name}`)))));
+  const tables = await Promise.all(["tcp", "tcp6"].map((name) => orEmpty(readFile(`/proc/self/net/${name}`, "utf8"))));
+  const queues = new Map<string, number>();
+  for (const line of tables.join("").split("\n")) {
+    const [, , remote = "", , sizes = "", , , , , inode = ""] = line.trim().split(/\s+/);
+    const port = parseInt(remote.split(":")[1] ?? "", 16);
+    const bytes = parseInt(sizes, 16);
+    if (bytes > 0 && ports.includes(port) && open.has(`socket:[${inode}]`)) queues.set(inode, bytes);
+  }
+  return queues;
 }
