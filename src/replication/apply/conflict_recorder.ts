@@ -114,7 +114,8 @@ export class ConflictRecorder {
   private counts = new Map<ConflictKind, number>();
   /** The current transaction's conflicts by kind. A rollback discards them, because the retry finds them again. */
   private readonly newCounts = new Map<ConflictKind, number>();
-  readonly losers: Losers;
+  private readonly losers: Losers;
+  readonly doubtfulLosers: Losers;
   /** Conflicts of the current transaction that did not fit, and the time of the last one. */
   private dropped = { count: 0, time: 0 };
   /** False only if all records are known to have been published and read back. */
@@ -130,13 +131,15 @@ export class ConflictRecorder {
   private inFlight: Pick<MessageIdentity, "epoch" | "base"> | undefined;
 
   constructor(private readonly db: Database, private readonly nodeId: string, private readonly clock: Clock) {
-    this.losers = new Losers(db);
+    this.losers = new Losers(db, true);
+    this.doubtfulLosers = new Losers(db);
     this.store = this.losers.store;
   }
 
   /** Starts an apply transaction. The previous one may have been rolled back. */
   begin(): void {
     this.losers.begin();
+    this.doubtfulLosers.begin();
     this.newCounts.clear();
     this.lostInserts = [];
     this.contested = [];
@@ -229,7 +232,7 @@ export class ConflictRecorder {
     // A snapshot has only differing rows, and looking them all up would double the time of a large resync.
     const isFull = source.node === UNKNOWN_ORIGIN && this.losers.isFull();
     const localOp = seq === undefined || isFull ? undefined : local.log.readOp(seq);
-    if (isFull || (isDoubtful(source, localOp) && this.losers.isFullForDoubtful())) {
+    if (isFull || (isDoubtful(source, localOp) && this.doubtfulLosers.isFull())) {
       this.total++;
       return this.countDropped(source);
     }
@@ -402,7 +405,7 @@ export class ConflictRecorder {
 
   /** Returns false if the conflict did not fit, and was only counted. */
   private add(conflict: Conflict): boolean {
-    const isLogged = this.losers.add(conflict);
+    const isLogged = (conflict.id.endsWith(DOUBTFUL_SUFFIX) ? this.doubtfulLosers : this.losers).add(conflict);
     if (!isLogged) this.countDropped(conflict);
     else if (conflict.kind === "displaced") this.displacementVersion++;
     this.mayHaveUnsent = true;

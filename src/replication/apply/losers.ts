@@ -4,13 +4,9 @@
  */
 import type { Database } from "../../core/database_interface.ts";
 import { assertInvariant } from "../../core/errors.ts";
-import { readConflictLimits } from "../../sqlite/metadata/conflict_limits.ts";
 import { type Conflict, ConflictStore } from "../../sqlite/metadata/conflicts.ts";
 import { type Change, OP_UPDATE, type SqlValue, type TableShape } from "../../wire/change.ts";
 import { KEEP } from "../../wire/patch.ts";
-
-/** The share of the log that doubtful conflicts leave for the certain ones of the same resync. */
-const RESERVED_SHARE = 0.1;
 
 /** A conflict whose rows are in the column order of their table. A deleted row is undefined. */
 export interface Loss extends Omit<Conflict, "table" | "winner" | "loser"> {
@@ -27,13 +23,13 @@ export class Losers {
    * batch. Measuring it scans the log, which takes longer than a typical transaction, so it is kept until it runs out.
    */
   private room = { entries: 0, bytes: 0 };
-  private reserve = { entries: 0, bytes: 0 };
   /** True if the current transaction has measured the room. Otherwise there may be more. */
   private isMeasured = false;
   /** The current transaction's records, as size in bytes by ID. A later record with the same ID replaces the entry. */
   private readonly sizes = new Map<string, number>();
 
-  constructor(private readonly db: Database) {
+  /** @param ignoresDoubtful lets entries use the room of doubtful ones, which the log trims once they are published */
+  constructor(db: Database, private readonly ignoresDoubtful = false) {
     this.store = new ConflictStore(db);
   }
 
@@ -53,12 +49,6 @@ export class Losers {
     return this.sizes.size >= this.room.entries && (!this.measureRoom() || this.isFull());
   }
 
-  isFullForDoubtful(): boolean {
-    const { sizes, room, reserve } = this;
-    const hasReachedReserve = sizes.size >= room.entries - reserve.entries || room.bytes <= reserve.bytes;
-    return hasReachedReserve && (!this.measureRoom() || this.isFullForDoubtful());
-  }
-
   /** Returns false if the log is full. The caller must then count the conflict as dropped, or keep it in a file. */
   add(conflict: Conflict): boolean {
     if (!this.hasRoomFor(conflict.id)) return false;
@@ -73,10 +63,8 @@ export class Losers {
   /** Returns false if the current transaction has already measured the room. */
   private measureRoom(): boolean {
     if (this.isMeasured) return false;
-    const { entries, bytes } = this.store.getRemainingCapacity();
+    const { entries, bytes } = this.store.getRemainingCapacity({ ignoresDoubtful: this.ignoresDoubtful });
     this.room = { entries: entries + this.sizes.size, bytes };
-    const limits = readConflictLimits(this.db);
-    this.reserve = { entries: limits.entries * RESERVED_SHARE, bytes: limits.bytes * RESERVED_SHARE };
     return this.isMeasured = true;
   }
 }

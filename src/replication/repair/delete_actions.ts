@@ -156,7 +156,8 @@ export class DeleteActions {
     const kept = new Set<string>();
     transaction(db, "IMMEDIATE", () => {
       if (schemaVersion(db) !== version) throw new SchemaChangedError();
-      const [room, deadline] = [{ ...store.getRemainingCapacity(time - MAX_WAIT_MS) }, context.now() + MAX_LOCK_MS];
+      const room = { ...store.getRemainingCapacity({ keptFrom: time - MAX_WAIT_MS }) };
+      const deadline = context.now() + MAX_LOCK_MS;
       do {
         const orphan = orphans[handled++]!;
         const [table, row] = [orphan.link.child.name, readOrphan(db, orphan)];

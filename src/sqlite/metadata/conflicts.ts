@@ -223,9 +223,10 @@ export class ConflictStore {
   }
 
   /** Returns how much this node can record before its unpublished entries, and all since `keptFrom`, fill the log. */
-  getRemainingCapacity(keptFrom: number = Number.MAX_SAFE_INTEGER): ConflictLogSize {
+  getRemainingCapacity({ keptFrom = Number.MAX_SAFE_INTEGER, ignoresDoubtful = false }): ConflictLogSize {
     const limits = readConflictLimits(this.db);
-    const unsent = this.measure(`${IS_ENTRY} AND (NOT sent OR time >= ${keptFrom})`);
+    const isCounted = ignoresDoubtful ? `${IS_ENTRY} AND NOT ${IS_DOUBTFUL}` : IS_ENTRY;
+    const unsent = this.measure(`${isCounted} AND (NOT sent OR time >= ${keptFrom})`);
     return { entries: limits.entries - unsent.entries, bytes: limits.bytes - unsent.bytes };
   }
 

@@ -184,9 +184,9 @@ test("measures the room in the log only when it has been used up, and drops no c
   writeConflictLimits(pair.b.node.db, { entries: 10, bytes: 1_000_000 });
   const { getRemainingCapacity } = ConflictStore.prototype;
   let scans = 0;
-  ConflictStore.prototype.getRemainingCapacity = function () {
+  ConflictStore.prototype.getRemainingCapacity = function (options) {
     scans++;
-    return getRemainingCapacity.call(this);
+    return getRemainingCapacity.call(this, options);
   };
   try {
     for (let id = 1; id <= 25; id++) await writeOnBoth(pair, `INSERT INTO payment VALUES (${id}, 'NODE')`);

@@ -164,7 +164,7 @@ test("a resync counts the losers that do not fit in the log", async () => {
   b.run(fill("ours"));
   writeConflictLimits(b.node.db, { entries: 10, bytes: 1_000_000 });
   resync(b, a);
-  assert.deepEqual([listLosers(b).length, countDroppedConflicts(b.node.db)], [9, 21]);
+  assert.deepEqual([listLosers(b).length, countDroppedConflicts(b.node.db)], [10, 20]);
 });
 
 for (const prune of ["DELETE FROM setting", "REPLACE INTO setting SELECT name, 'new' FROM setting"]) {
@@ -187,3 +187,18 @@ for (const prune of ["DELETE FROM setting", "REPLACE INTO setting SELECT name, '
     }
   });
 }
+
+test("certain losers can fill the whole log after a resync has filled it with doubtful ones", async () => {
+  await using cluster = await startCluster(2);
+  const { a, b } = cluster;
+  for (const { node } of [a, b]) writeConflictLimits(node.db, { entries: 10, bytes: 1_000_000 });
+  a.run("WITH n(i) AS (SELECT 10 UNION SELECT i + 1 FROM n LIMIT 50) INSERT INTO setting SELECT i, i FROM n");
+  await cluster.exchange();
+  const update = (value: string) => `UPDATE setting SET value = '${value}' WHERE name GLOB '5?'`;
+  a.run(update("theirs"));
+  await cluster.exchange([a]);
+  b.run(`DELETE FROM setting WHERE name NOT GLOB '5?'; ${update("ours")}`);
+  resync(b, a);
+  await cluster.exchange();
+  for (const member of [a, b]) assert.equal(listLosers(member).join().match(/theirs/g)?.length, 10);
+});
