@@ -45,6 +45,7 @@ export interface DatabaseSessionContext extends
     | "conflict"
     | "replaced"
     | "leftBehind"
+    | "wasTruncated"
   > {
   readonly settings: Settings;
   readonly membership: Membership;

@@ -49,7 +49,7 @@ export type { Node, NodeOptions } from "./options.ts";
 import { forgetCleanup, wasCleaned } from "../state/cleanup_record.ts";
 import { setResyncing } from "../state/resync_marker.ts";
 import { describeTables } from "../state/start_facts.ts";
-import { recordStart } from "./stream_recovery.ts";
+import { recordStart, wasTruncated } from "./stream_recovery.ts";
 import { keepCopy } from "./replace_file.ts";
 import { UnfamiliarFile } from "./unfamiliar_file.ts";
 import { describeReset } from "../state/start_messages.ts";
@@ -316,6 +316,7 @@ export class RunningNode implements Node {
       onActivity: () => this.activity.notify(),
       conflict: (reason) => this.failWithIdConflict(reason),
       replaced: (reason) => this.restart("databaseReopened", reason),
+      wasTruncated,
       leftBehind: (reason, isTruncated, event) => {
         const { broker } = this.connection!;
         // The subscriber calls again every few seconds, which repeats a failed report.

@@ -128,7 +128,7 @@ export async function listRepeaters(
 }
 
 /** Returns true if the position has expired, and a node has found the stream shorter at a later time. */
-async function wasTruncated({ streams, registry }: Broker, shard: number, cursor: Cursor): Promise<boolean> {
+export async function wasTruncated({ streams, registry }: Broker, shard: number, cursor: Cursor): Promise<boolean> {
   if (cursor.digest === null || (await streams[shard]!.state()).firstSequence <= cursor.sequence) return false;
   const starts = await STARTS_KEY.get(registry);
   return starts.some(({ [shard]: end }) => end !== undefined && end[0] < cursor.sequence && end[1] > cursor.time);

@@ -3,6 +3,7 @@ import type { Broker } from "../core/broker_interface.ts";
 import type { ChangeStream, StreamState } from "../core/change_stream_interface.ts";
 import type { Condition, Problems } from "../core/problems.ts";
 import type { Runtime } from "../core/runtime_interface.ts";
+import type { Cursor } from "../sqlite/metadata/cursors.ts";
 import { BacklogMonitor } from "./backlog_monitor.ts";
 import type { Engine } from "./engine.ts";
 import { monitorStreamSizes } from "./stream/size_monitor.ts";
@@ -18,6 +19,7 @@ export interface BrokerLinkOptions {
   readonly wake: () => void;
   /** See `ReplicationOptions.leftBehind`. */
   readonly leftBehind: (reason: string, hasLostEnd: boolean) => string | undefined;
+  readonly wasTruncated: (broker: Broker, shard: number, expired: Cursor) => Promise<boolean>;
   /** Returns true while a thread exports or applies a large migration. */
   readonly isMigrating: () => boolean;
 }
@@ -59,8 +61,9 @@ export class BrokerLink {
     this.subscribers = broker.streams.map((stream, shard) => {
       const { cursor, seen, ahead } = engine.resumePoint(shard);
       const onResubscribed = () => engine.publishers[shard]!.interrupt("subscribed again");
+      const wasTruncated = (expired: Cursor) => this.options.wasTruncated(broker, shard, expired);
       return new Subscriber(
-        { stream, clock, log, problems, wake, onResubscribed, ahead, onStreamGap: leftBehind },
+        { stream, clock, log, problems, wake, onResubscribed, ahead, wasTruncated, onStreamGap: leftBehind },
         cursor,
         seen,
       );

@@ -18,7 +18,7 @@ import { MetadataBackup } from "../state/metadata_backup.ts";
 import { type NodeStatus, readStatusFile } from "../state/status.ts";
 import { CommitWindows } from "./apply/commit_windows.ts";
 import { ApplyScheduler } from "./apply_scheduler.ts";
-import { BrokerLink } from "./broker_link.ts";
+import { BrokerLink, type BrokerLinkOptions } from "./broker_link.ts";
 import { CommitWatcher, ReplacedError } from "./capture/commit_watcher.ts";
 import { ReaderGate } from "./capture/reader_gate.ts";
 import { TablePlacements } from "./capture/table_placement.ts";
@@ -68,6 +68,7 @@ export interface ReplicationOptions extends Pick<LeaseProtocolOptions, "lease" |
    * @returns the reason why the node cannot recover yet, if there is one
    */
   readonly leftBehind: (reason: string, isTruncated: boolean, event?: EventCode) => string | undefined;
+  readonly wasTruncated: BrokerLinkOptions["wasTruncated"];
 }
 
 export class Replication {
@@ -90,7 +91,7 @@ export class Replication {
   private lastActivity: readonly unknown[] = [];
 
   constructor(private readonly options: ReplicationOptions) {
-    const { db, place, runtime, problems, shards, leftBehind } = options;
+    const { db, place, runtime, problems, shards, leftBehind, wasTruncated } = options;
     const { clock, log, random } = runtime;
     const readOnly = options.nodeSettings.readOnly === true;
     const { signal } = this.ended;
@@ -109,7 +110,7 @@ export class Replication {
     const inCommitWindow = this.inCommitWindow = <T>(action: () => T) => windows.run(action);
     const gaps = this.createWorkGaps(commits, windows);
     const isMigrating = () => this.migrations.jobs.isWorking;
-    const link = this.link = new BrokerLink({ runtime, problems, wake, leftBehind, isMigrating });
+    const link = this.link = new BrokerLink({ runtime, problems, wake, leftBehind, wasTruncated, isMigrating });
     const schema = this.schema = new SchemaReplicator({
       ...options,
       readOnly,

@@ -43,6 +43,8 @@ export interface SubscriberOptions {
    * @returns The reason why recovery cannot start yet, if one is known.
    */
   readonly onStreamGap?: (reason: string, isTruncated: boolean) => string | undefined;
+  /** Returns true if the message that has expired at this position was another one than the node has applied. */
+  readonly wasTruncated?: (expired: Cursor) => Promise<boolean>;
   /** Called after resubscribing. The stream may have lost its tail in the interval, including acknowledged messages. */
   readonly onResubscribed: () => void;
   /**
@@ -226,8 +228,10 @@ export class Subscriber {
     const identity = await stream.identity(cursor.sequence);
     if (identity === undefined) {
       const state = await stream.state();
-      if (state.firstSequence <= cursor.sequence + 1 && cursor.sequence <= state.lastSequence) return;
-      throw new StreamGapError(stream.name, cursor.sequence + 1, state.firstSequence, state.lastSequence);
+      const isAdjacent = state.firstSequence <= cursor.sequence + 1 && cursor.sequence <= state.lastSequence;
+      if (isAdjacent && !await this.options.wasTruncated?.(cursor)) return;
+      const missing = isAdjacent ? cursor.sequence : cursor.sequence + 1;
+      throw new StreamGapError(stream.name, missing, state.firstSequence, state.lastSequence);
     }
     // An identical message may have been stored again after different predecessors. Only its time reveals that.
     if (identity.digest !== cursor.digest || identity.time !== cursor.time) {

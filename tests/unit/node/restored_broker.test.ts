@@ -301,3 +301,17 @@ test("a device that returns after expiry keeps the changes that the server has l
   await cluster.waitFor(() => isSplit(server), true);
   assert.deepEqual(device.read("SELECT count(*) FROM visit"), ["2"]);
 });
+
+test("a device reports the split even if the restored stream has expired exactly up to its position", async () => {
+  await using cluster = await DiskCluster.create(`PRAGMA journal_mode = WAL; ${SCHEMA}`);
+  const [server, device] = [await cluster.add(), await cluster.add()];
+  const restore = await backUpServer(cluster);
+  await restore();
+  const readCursor = (machine: Machine) => Number(machine.read("SELECT cursor FROM __marmot__cursors")[0]);
+  while (readCursor(server) < readCursor(device)) await server.publish("UPDATE book SET price = price + 1");
+  assert.equal(readCursor(server), readCursor(device));
+  cluster.expireHistory();
+  await device.start();
+  await cluster.waitFor(() => isSplit(server), true);
+  assert.deepEqual(device.read("SELECT count(*) FROM visit"), ["2"]);
+});
