@@ -6,9 +6,9 @@ import { appendDurably } from "../runtime/atomic_file.ts";
 import { readIfExists } from "../runtime/files.ts";
 
 const LIST_FILE = "set-aside";
-/** Matches the names under which rewinds, migrations, replaced files and a change of cluster keep rows. */
+/** Matches the names under which rewinds, migrations, replaced files and a change of cluster keep rows or uploads. */
 const COPY_NAME =
-  /^(rewound\.jsonl|discarded-migration\.db|(own|local)-tables-\d+\.db|replaced-\w{6}|previous-cluster-\d+)$/;
+  /^(rewound\.jsonl|discarded-migration\.db|(own|local)-tables-\d+\.db|displaced-files|replaced-\w{6}|previous-cluster-\d+)$/;
 
 /** Lists the files and folders in a data directory that may have rows which the database lacks. */
 export function listCopies(folder: string): string[] {

@@ -535,7 +535,7 @@ export function formatStatus(report: StatusReport, main?: StatusReport): string 
   for (const { table, changes, reason } of report.parked) {
     lines.push(`parked     ${table}: ${changes} changes${since("table", table, reason)}: ${reason}`);
   }
-  for (const copy of report.copies ?? []) lines.push(`copy       ${copy}: delete it once you need none of its rows`);
+  for (const copy of report.copies ?? []) lines.push(`copy       ${copy}: delete it once you need nothing from it`);
   for (const { table, next } of report.largeIds ?? []) {
     lines.push(
       `ids        ${table}: next ID is ${next}; clients that use 32-bit integers cannot read IDs above ${2 ** 31 - 1}`,
