@@ -148,7 +148,7 @@ async function compareWithBackup(dbPath: string, store: Store, signal: AbortSign
   if (finalSequences(point).every((sequence, shard) => sequence <= (cursors.get(shard)?.sequence ?? 0))) return [];
   return [
     `Warning: the backup goes further than ${dbPath}, and may have writes that this node lacks. To read them, run ` +
-    `\`marmot restore --store ${store.description} --at ${point.time} --to lost.db\`.`,
+    `\`marmot restore --store ${store.description} --at ${point.time} --to lost.db\` in an empty directory.`,
   ];
 }
 
