@@ -35,7 +35,7 @@ const MAX_REPLICA_SILENCE_NS = 5e9;
 /** nats-server calls a replica current only if it has no lag at all, which is rare while writes continue. */
 const MAX_REPLICA_LAG = 1_000;
 /** Paces a large transfer on a machine with little memory. A broker holds several copies of each message in flight. */
-const SMALL_WINDOW_BYTES = 2 * 1024 * 1024;
+const SMALL_WINDOW_BYTES = 1024 * 1024;
 
 export class JetStreamChangeStream implements ChangeStream {
   readonly #client: JetStreamClient;

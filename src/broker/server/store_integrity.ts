@@ -6,7 +6,7 @@
 import { Buffer } from "node:buffer";
 import { createHash } from "node:crypto";
 import { existsSync } from "node:fs";
-import { readdir, readFile, rm } from "node:fs/promises";
+import { open, readdir, readFile, rm } from "node:fs/promises";
 import { join } from "node:path";
 import type { Log } from "../../core/runtime_interface.ts";
 import { hasValidChecksum } from "../../wire/message_codec.ts";
@@ -14,6 +14,7 @@ import type { BrokerCertificate } from "./certificate.ts";
 import type { ClusterOptions } from "./server_config.ts";
 import { highwayHash } from "./highway_hash.ts";
 import { findUnreachablePeers } from "./cluster_view.ts";
+import { collectBuffers } from "../../runtime/buffer_collector.ts";
 
 const STORE_RESET_MESSAGE = "embedded broker store was corrupt and has been deleted; resyncing from the other brokers";
 const STORE_CORRUPT_MESSAGE =
@@ -29,6 +30,8 @@ const SUBJECT_LENGTH_OFFSET = 20;
 const LENGTH_BYTES = 4;
 const HASH_BYTES = 8;
 const HEADERS_FLAG = 0x8000_0000;
+/** The size at which nats-server starts a new block. */
+const BLOCK_BYTES = 8 * 1024 * 1024;
 /** The time budget for HighwayHash. After it, Marmot's own message checksum is accepted, which is ten times faster. */
 const HASH_BUDGET_MS = 5_000;
 /** Object stores are skipped. They hold many snapshot chunks, whose digests are verified when they are downloaded. */
@@ -76,13 +79,28 @@ async function scanStreams(folder: string): Promise<{ corrupt: string[]; unrepli
  * leader elections with such a replica.
  */
 async function isStreamIntact(folder: string, stream: string, hashDeadline: number): Promise<boolean> {
+  let block = Buffer.from(new ArrayBuffer(0));
   for (const name of await readdir(folder)) {
     const number = /^(\d+)\.blk$/.exec(name)?.[1];
     if (number === undefined) continue;
     const key = createHash("sha256").update(`${stream}-${number}`).digest();
-    if (!isBlockIntact(await readFile(join(folder, name)), key, hashDeadline)) return false;
+    block = await readBlock(join(folder, name), block.buffer);
+    if (!isBlockIntact(block, key, hashDeadline)) return false;
   }
   return true;
+}
+
+/** Reads a file into `spare` if it fits. A new buffer for each block would leave about 100 MB of garbage. */
+async function readBlock(path: string, spare: ArrayBuffer): Promise<Buffer<ArrayBuffer>> {
+  await using file = await open(path);
+  const { size } = await file.stat();
+  const block = Buffer.from(size <= spare.byteLength ? spare : new ArrayBuffer(Math.max(size, BLOCK_BYTES)), 0, size);
+  for (let offset = 0; offset < size;) {
+    const { bytesRead } = await file.read(block, offset, size - offset, offset);
+    if (bytesRead === 0) return block.subarray(0, offset);
+    offset += bytesRead;
+  }
+  return block;
 }
 
 function isBlockIntact(block: Buffer, key: Uint8Array, hashDeadline: number): boolean {
@@ -97,6 +115,7 @@ function isBlockIntact(block: Buffer, key: Uint8Array, hashDeadline: number): bo
     if (!passesFastCheck && !record.subarray(-HASH_BYTES).equals(highwayHash(Buffer.concat(parts.hashed), key))) {
       return false;
     }
+    if (!passesFastCheck) collectBuffers(record.length);
     offset += record.length;
   }
   return true;

@@ -83,6 +83,7 @@ export async function runNode(options: RunOptions): Promise<number> {
   const { given, dbPath, log, stop, application } = options;
   if (stop.aborted) return EXIT.ok;
   const runtime = systemRuntime(log);
+  void runMemoryTrimmer(runtime.clock, stop);
   const isFirstStart = !existsSync(dbPath) || readStatusFile(findDatabase(dbPath, false)) === undefined;
   // The process that this one replaces may still be listening on the address.
   const waitsForAddress = application !== undefined && isLocked(dbPath);
@@ -275,7 +276,6 @@ async function runUntilStopped(
 ): Promise<number> {
   const { dbPath, log, stop, application, once, isNew } = options;
   const { proxy } = services;
-  void runMemoryTrimmer(runtime.clock, stop);
   const service = createServiceManager(log);
   if (service.isListening && proxy !== undefined && application !== undefined && !options.exclusive) {
     void waitUntilUp(proxy, runtime, stop).then((isUp) => isUp && service.ready(`Serving ${node.dbPath}`));

@@ -7,6 +7,8 @@ import { exactColumns, placeholder, readExact, type TextEncoding, toDriver } fro
 import { isCounted } from "../../wire/counted_rows.ts";
 import { CountedReader, readSortedKeys } from "./counted_reader.ts";
 import { CopyFinder } from "./row_matcher.ts";
+import { hasLittleMemory } from "../../runtime/memory_limit.ts";
+import { collectBuffers } from "../../runtime/buffer_collector.ts";
 
 /** The size of the first batch. Later batches aim for TARGET_BATCH_BYTES, because one row can be several megabytes. */
 const FIRST_BATCH_ROWS = 20;
@@ -59,6 +61,7 @@ export class TableReader {
     const count = Math.min(limit, this.rows);
     const rows = this.readByRowid(this.byRowid, count);
     const bytes = rows.reduce((sum, row) => sum + estimateBytes(row), 0);
+    if (hasLittleMemory()) collectBuffers(bytes);
     const rowsWithinTarget = Math.floor(count * TARGET_BATCH_BYTES / (bytes + 1));
     this.rows = Math.max(1, Math.min(rowsWithinTarget, 2 * count));
     return rows;
@@ -78,6 +81,7 @@ export class TableReader {
       bytes += estimateBytes(row);
       if (rows.length === limit || bytes >= TARGET_BATCH_BYTES) break;
     }
+    if (hasLittleMemory()) collectBuffers(bytes);
     if (rows.length > 0) this.key = this.table.keyIndexes.map((column) => rows.at(-1)![column]!);
     return rows;
   }
