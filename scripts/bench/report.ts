@@ -99,7 +99,6 @@ const TABLES: Readonly<Record<string, Table>> = {
       joinPeak: "Join",
       servePeak: "Serving",
       migrationPeak: "Migration",
-      settledPeak: "A minute later",
       restorePeak: "Restore",
       resyncPeak: "Resync",
       uploadPeak: "Upload",

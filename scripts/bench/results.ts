@@ -57,7 +57,6 @@ export const FIGURES = {
   joinPeak: { title: "private memory, join", unit: "MB" },
   servePeak: { title: "serving", unit: "MB" },
   migrationPeak: { title: "migration", unit: "MB" },
-  settledPeak: { title: "a minute later", unit: "MB" },
   restorePeak: { title: "restore", unit: "MB" },
   resyncPeak: { title: "resync", unit: "MB" },
   uploadPeak: { title: "upload", unit: "MB" },

@@ -76,8 +76,6 @@ async function measureSteps(run: Run, result: Measurement, system: System, mode:
       await runMarmot("lock", "--", "sqlite3", "-cmd", ".timeout 20000", nodes[0]!.database, REBUILD);
       await waitForTable(nodes, 3, size);
     });
-    await serve(nodes, 60);
-    await measure("settledPeak", () => serve(nodes, 2));
     // This node misses the restore, which it later gets by a resync.
     await nodes[2]!.marmot.stop();
     await measure("restorePeak", async () => {
