@@ -118,6 +118,8 @@ spec:
             periodSeconds: 30
             timeoutSeconds: 20
             failureThreshold: 10
+          # Marmot and its broker adapt to the limit. They use about 100 MB, and need 200 MB for large transfers. Each
+          # probe or other command takes up to 100 MB more while it runs.
           resources: &resources
             requests:
               cpu: 100m
