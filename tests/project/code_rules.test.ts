@@ -278,6 +278,7 @@ const FS_IMPORT = /(\{[^{}]*\}|\w+(?= from)) (?:from |= [\w. ]+\()"node:fs(?:\/p
 const UNSYNCED_WRITERS: Record<string, string[]> = {
   // These open files only for reading or locking.
   "src/snapshot/transfer/staged_snapshots.ts": ["open"],
+  "src/broker/server/store_integrity.ts": ["open"],
   "src/broker/gateway/store.ts": ["open"],
   "src/broker/server/log_tail.ts": ["open"],
   "src/cli/supervisor/control_signals.ts": ["open"],
