@@ -1,6 +1,7 @@
 /** Runs real nodes in the test's process, with one in-memory stream and registry. */
 import { DatabaseSync } from "node:sqlite";
 import { type Node, type NodeOptions, startNode } from "../../src/node/node.ts";
+import { createBackup } from "../../src/parts/backup/backup_tasks.ts";
 import { systemRuntime } from "../../src/runtime/system_runtime.ts";
 import { memoryBroker, MemoryStream } from "./memory_stream.ts";
 import { createRecordingLog } from "./recording_log.ts";
@@ -41,7 +42,7 @@ export async function memoryCluster(): Promise<MemoryCluster> {
       members.push({
         path,
         app,
-        start: async (options) => node = await startNode({ dbPath: path, connect, runtime, ...options }),
+        start: async (options) => node = await startNode({ dbPath: path, connect, runtime, createBackup, ...options }),
         stop: async () => await node?.stop(),
         value: (sql) => Object.values(app.prepare(sql).get() ?? {})[0],
       });
