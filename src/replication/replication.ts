@@ -164,6 +164,7 @@ export class Replication {
     return new ReaderGate(db, runtime, {
       // After a large migration, a single statement could outlast a reader's patience.
       isAllowed: () => maxApplyDelayMs !== 0 && !readOnly && !isServing() && !needsThread([`${db.path}-wal`]),
+      isInstalling: () => this.captureScheduler.isHoldingForMigration,
       isUrgent: () =>
         this.captureScheduler.isInstallUrgent || windows.hasLongReader || this.lease.isApplyUrgent || lease.isStopping,
     });

@@ -6,6 +6,7 @@ import type { Database } from "../../core/database_interface.ts";
 import type { Clock, OpenTransactions, Runtime } from "../../core/runtime_interface.ts";
 import { hasInternalTables } from "../../sqlite/catalog/internal_tables.ts";
 import { beginGated, type GateRequest, PATIENCE_MS } from "../../sqlite/driver/gated_write.ts";
+import { journalMode } from "../../sqlite/driver/pragmas.ts";
 import { isSchemaInstalled } from "../../sqlite/install/installed_state.ts";
 import { readPendingMigration } from "../../sqlite/metadata/pending_migration.ts";
 
@@ -18,6 +19,8 @@ export interface ReaderGateOptions {
   readonly isAllowed: () => boolean;
   /** Returns true if the next write must not wait for open transactions. */
   readonly isUrgent: () => boolean;
+  /** Returns true while a schema change awaits its triggers. */
+  readonly isInstalling: () => boolean;
 }
 
 export class ReaderGate {
@@ -35,6 +38,8 @@ export class ReaderGate {
     // Marmot may have restarted during a series of migrations.
     if (hasInternalTables(db) && (!isSchemaInstalled(db) || readPendingMigration(db))) this.recordStep();
     db.beginGated = () => {
+      // Triggers must not wait for a gap between readers. `JournalLock` queues behind them, and keeps new ones out too.
+      if (this.isActive && db.beginWrite && options.isInstalling() && journalMode(db) !== "wal") return undefined;
       const request = this.startAttempt();
       const gate = request && beginGated(db, request);
       if (gate !== undefined) this.recordWrite();

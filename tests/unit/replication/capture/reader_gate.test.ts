@@ -34,9 +34,13 @@ async function openGatedDatabase(sql = "") {
   const path = stack.use(await tempFolder()).file("app.db");
   const db = stack.use(openDatabase(path));
   db.exec(`PRAGMA journal_mode = WAL; CREATE TABLE note(text); ${sql}`);
-  const state = { now: 0, isUrgent: false };
+  const state = { now: 0, isUrgent: false, isInstalling: false };
   const runtime = { ...systemRuntime(createRecordingLog()), clock: { ...systemClock, now: () => state.now } };
-  const gate = new ReaderGate(db, runtime, { isAllowed: () => true, isUrgent: () => state.isUrgent });
+  const gate = new ReaderGate(db, runtime, {
+    isAllowed: () => true,
+    isUrgent: () => state.isUrgent,
+    isInstalling: () => state.isInstalling,
+  });
   gate.recordStep();
   const tool = stack.use(await App.start(path));
   const probe = () => execFileSync("python3", ["-S", "-c", PROBE, path], { encoding: "utf8" });
@@ -85,6 +89,19 @@ for (const [name, change] of [["after a second", { now: 1_000 }], ["if it is urg
     assert.deepEqual(db.prepare("SELECT count(*) FROM note").get(), [2n]);
   });
 }
+
+test("lets triggers queue for the lock of a rollback journal without waiting for a gap", LINUX, async () => {
+  await using setup = await openGatedDatabase("PRAGMA journal_mode = DELETE");
+  const { db, state, tool, write } = setup;
+  await tool.script("BEGIN; SELECT * FROM note");
+  let attempts = 0;
+  db.beginWrite = () => (attempts++, db.beginExclusive!(1));
+  assert.throws(write, isBusy);
+  assert.equal(attempts, 0);
+  state.isInstalling = true;
+  assert.throws(write, isBusy);
+  assert.equal(attempts, 1);
+});
 
 test("admits readers during a long write", LINUX, async () => {
   await using setup = await openGatedDatabase();
