@@ -14,7 +14,7 @@ const LARGE_TRANSFER_BYTES = 16 * 2 ** 20;
 /** A transfer has ended after this many checks without a collection. */
 const QUIET_CHECKS = 15;
 
-const { gc } = globalThis as { gc?: (options: { type: "minor" | "major"; flavor?: "last-resort" }) => void };
+const v8 = globalThis as { gc?: (options: { type: "minor" | "major"; flavor?: "last-resort" }) => void };
 
 let uncollectedBytes = 0;
 /** The lowest size of this thread's buffers since the last full collection. */
@@ -25,15 +25,16 @@ let quietChecks = 0;
 /** Takes the size of each transferred buffer. A machine with little memory also accepts full collections. */
 export function collectBuffers(bytes: number): void {
   uncollectedBytes += bytes;
-  if (uncollectedBytes < COLLECT_AFTER_BYTES || gc === undefined) return;
+  if (uncollectedBytes < COLLECT_AFTER_BYTES) return;
   transferBytes += uncollectedBytes;
   uncollectedBytes = quietChecks = 0;
-  gc({ type: "minor" });
+  if (v8.gc === undefined) return;
+  v8.gc({ type: "minor" });
   if (!hasLittleMemory()) return;
   const { external } = process.memoryUsage();
   liveBufferBytes = Math.min(liveBufferBytes, external);
   if (external - liveBufferBytes < MAX_SURVIVING_BYTES) return;
-  gc({ type: "major" });
+  v8.gc({ type: "major" });
   liveBufferBytes = process.memoryUsage().external;
 }
 
@@ -43,6 +44,6 @@ export function collectBuffers(bytes: number): void {
  */
 export function shrinkHeapAfterTransfer(): void {
   if (++quietChecks !== QUIET_CHECKS) return;
-  if (transferBytes >= LARGE_TRANSFER_BYTES) gc?.({ type: "major", flavor: "last-resort" });
+  if (transferBytes >= LARGE_TRANSFER_BYTES) v8.gc?.({ type: "major", flavor: "last-resort" });
   transferBytes = 0;
 }
