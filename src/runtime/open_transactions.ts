@@ -120,7 +120,8 @@ class WalTransactionDetector implements OpenTransactions {
     for (let reader = 0; reader < READ_LOCKS.length; reader++) {
       const lock = { start: READ_LOCKS.start + reader, length: 1 };
       const isReading = seesLastCommit(this.header, reader) && locks.isLocked(descriptor, lock, "others");
-      if (isReading) return lock;
+      // The reader gate holds lock 0 through this descriptor, which only the scope "anybody" omits.
+      if (isReading && (reader > 0 || locks.isLocked(descriptor, lock, "anybody"))) return lock;
     }
     return undefined;
   }

@@ -62,6 +62,12 @@ for (const [name, sql] of Object.entries(STATES)) {
     assert.equal(await tool.value("SELECT count(*) FROM note"), 2);
   });
 
+  test(`does not look like a transaction of the application, with ${name}`, LINUX, async () => {
+    await using setup = await openGatedDatabase(sql);
+    const transactions = systemRuntime(createRecordingLog()).openTransactions!(setup.db.path)!;
+    setup.write(() => assert.equal(transactions.reading(), undefined));
+  });
+
   test(`begins no write while a transaction has only read, with ${name}`, LINUX, async () => {
     await using setup = await openGatedDatabase(sql);
     const { tool, write } = setup;
