@@ -30,7 +30,6 @@ const NEEDS_TOOLS: Names = [
   "unit/runtime/file_watcher",
   "unit/runtime/open_transactions",
   "unit/sqlite/wal_guard",
-  "unit/replication/capture/reader_gate",
 ];
 
 /** The integration suite takes over the slowest unit tests, so that the fast suite ends within three minutes. */

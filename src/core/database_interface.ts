@@ -32,8 +32,6 @@ export interface FunctionOptions {
 export interface WalGuard {
   /** Keeps a WAL reset from racing with a checkpoint until the returned function is called. */
   protect(): () => void;
-  /** Begins a read transaction on a second connection. Returns undefined if there is no WAL, or one is already open. */
-  beginRead(): Disposable | undefined;
   /** Returns true if the WAL file that this connection uses has been deleted. */
   isWalDeleted(): boolean;
   /** Flushes the WAL to disk, so that a following checkpoint starts copying without delay. */
@@ -63,13 +61,8 @@ export interface Database {
   setDefensive?(isDefensive: boolean): void;
   /** If set, called just before a write transaction commits. Throwing rolls the transaction back. */
   beforeCommit?: (() => void) | undefined;
-  /** If set, called before each statement. */
-  beforeStatement?: (() => void) | undefined;
-  /**
-   * If set, called first to begin a write transaction that keeps readers out until the result is disposed of. It returns
-   * undefined if it has begun none.
-   */
-  beginGated?: (() => Disposable | undefined) | undefined;
+  /** Like `beginWrite`, but called before it. See `ReaderGate`. */
+  beginGated?: (() => boolean) | undefined;
   /** If set, called to begin a write transaction. It returns false to leave that to BEGIN IMMEDIATE. */
   beginWrite?: (() => boolean) | undefined;
   /**

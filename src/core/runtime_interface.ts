@@ -79,8 +79,6 @@ export interface OpenTransactions {
   hasConnections?(): boolean;
   /** Returns true only if it is certain that no connection of any process holds the write lock. */
   isWriteLockFree?(): boolean;
-  /** Returns a descriptor of the -shm file, which any thread may use while the database is open. Never close it. */
-  getDescriptor?(): number | undefined;
   /** Returns the number of pages in the WAL and the number that are checkpointed, if the WAL's index can be read. */
   countWalPages?(): readonly [pages: number, copied: number] | undefined;
 }

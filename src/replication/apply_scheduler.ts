@@ -61,10 +61,9 @@ export class ApplyScheduler {
     this.delays = new ApplyDelayMonitor(options.problems);
   }
 
-  /** True while an application has the database open, and acknowledgements wait for it or it may be migrating. */
+  /** True while acknowledgements wait for an application that has the database open. */
   get isApplicationAtWork(): boolean {
-    return (this.waitReason === "application" || this.options.readerGate.isActive) &&
-      this.options.windows.hasConnections;
+    return this.waitReason === "application" && this.options.windows.hasConnections;
   }
 
   countPostponed(shard: number): number {

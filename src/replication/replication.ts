@@ -28,7 +28,6 @@ import type { ReplicationSettings } from "./settings.ts";
 import { Housekeeping } from "./housekeeping.ts";
 import { LeaseProtocol, type LeaseProtocolOptions } from "./lease/lease_protocol.ts";
 import { type LoopParts, runLoop } from "./loop.ts";
-import { needsThread } from "./migration/job_thread.ts";
 import { Migrations } from "./migration/migrations.ts";
 import { StatusReporter } from "./status_reporter.ts";
 import { StepErrorHandler } from "./step_errors.ts";
@@ -136,7 +135,7 @@ export class Replication {
       wake,
       mayRepairForeignKeys: readOnly ? undefined : () => schema.isReplicated || options.maySendVersion5(),
     });
-    const pacing = { gaps, inCommitWindow, readerGate: this.createReaderGate(commits, windows) };
+    const pacing = { gaps, inCommitWindow, readerGate: this.createReaderGate(commits) };
     const shared = { db, runtime, problems, engine, schema, link, commits, placements, ...pacing, wake };
     const capture = this.captureScheduler = this.createCaptureScheduler(shared);
     const migrations = this.migrations = this.createMigrations(shared);
@@ -157,16 +156,12 @@ export class Replication {
     if (this.engine.capture.holdTables(tables)) this.engine.restartPublishers("a table can be published again");
   }
 
-  private createReaderGate(commits: CommitWatcher, windows: CommitWindows): ReaderGate {
-    const { db, runtime, lease, nodeSettings: { maxApplyDelayMs, readOnly } } = this.options;
-    const isServing = () =>
-      windows.hasOverlap || windows.hasOnlyReaders || commits.isServingRequests(runtime.clock.now());
-    return new ReaderGate(db, runtime, {
-      // After a large migration, a single statement could outlast a reader's patience.
-      isAllowed: () => maxApplyDelayMs !== 0 && !readOnly && !isServing() && !needsThread([`${db.path}-wal`]),
+  private createReaderGate(commits: CommitWatcher): ReaderGate {
+    const { db, runtime: { clock }, lease, nodeSettings: { maxApplyDelayMs, readOnly } } = this.options;
+    return new ReaderGate(db, clock, {
+      isAllowed: () => maxApplyDelayMs !== 0 && !readOnly && !commits.isServingRequests(clock.now()),
       isInstalling: () => this.captureScheduler.isHoldingForMigration,
-      isUrgent: () =>
-        this.captureScheduler.isInstallUrgent || windows.hasLongReader || this.lease.isApplyUrgent || lease.isStopping,
+      isUrgent: () => this.captureScheduler.isInstallUrgent || this.lease.isApplyUrgent || lease.isStopping,
     });
   }
 

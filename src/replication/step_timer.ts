@@ -20,9 +20,8 @@ export class StepTimer {
 
   /** See `AlarmTimer.ringAfter`. */
   ringAfter(ms: number, since: number): void {
-    const { runtime: { clock }, commits, apply, housekeeping } = this.parts;
-    const awaitsApplication = apply.waitReason === "application" || housekeeping.sawApplicationAtWork;
-    const intervalMs = awaitsApplication ? RECHECK_MS : commits.getPollIntervalMs(since);
+    const { runtime: { clock }, commits, apply } = this.parts;
+    const intervalMs = apply.waitReason === "application" ? RECHECK_MS : commits.getPollIntervalMs(since);
     // Aligned polls keep their timer across steps, and share a wake-up with other tasks.
     const pollMs = timeUntilTick(clock.now(), intervalMs);
     this.until = Math.ceil(pollMs) < Math.floor(ms) ? clock.now() + ms : undefined;

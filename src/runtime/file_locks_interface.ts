@@ -1,11 +1,9 @@
-/** Defines the interface for querying and setting POSIX locks on a file. */
+/** Defines the interface for querying POSIX locks on a file. */
 
 export interface ByteRange {
   readonly start: number;
   readonly length: number;
 }
-
-export type LockMode = "shared" | "exclusive" | "none";
 
 export interface FileLocks {
   /** True if `isLocked` never misses a lock. */
@@ -19,9 +17,4 @@ export interface FileLocks {
   isLocked(descriptor: number, range: ByteRange, scope: "others" | "anybody"): boolean;
   /** Returns the ID of one other process that locks part of the range. It is 0 for all processes of other containers. */
   findHolder?(descriptor: number, range: ByteRange): number | undefined;
-  /**
-   * Changes a lock, or returns false if another one conflicts. The process shares its locks with SQLite. Those of the
-   * descriptor conflict even with the process's own.
-   */
-  setLock?(descriptor: number, range: ByteRange, mode: LockMode, owner: "process" | "descriptor"): boolean;
 }

@@ -15,10 +15,10 @@ const COMMIT_COUNT_OFFSET = 8;
 const LAST_FRAME_OFFSET = 16;
 const BACKFILLED_OFFSET = 96;
 const READ_MARKS_OFFSET = 100;
-export const HEADER_BYTES = 120;
+const HEADER_BYTES = 120;
 /** The write lock, the read locks (one per read mark) and the lock that every open connection holds. */
 const WRITE_LOCK: ByteRange = { start: 120, length: 1 };
-export const READ_LOCKS: ByteRange = { start: 123, length: 5 };
+const READ_LOCKS: ByteRange = { start: 123, length: 5 };
 const CONNECTION_LOCK: ByteRange = { start: 128, length: 1 };
 
 /** How often the path is resolved again. The -shm file is recreated after all connections have closed. */
@@ -67,12 +67,6 @@ class ShmDescriptors {
   }
 }
 
-/** Returns true if the holder of a read lock sees the latest commit. Lock 0 is for readers that do not use the WAL. */
-export function seesLastCommit(header: DataView, reader: number): boolean {
-  const mark = header.getUint32(reader === 0 ? BACKFILLED_OFFSET : READ_MARKS_OFFSET + 4 * reader, true);
-  return mark === header.getUint32(LAST_FRAME_OFFSET, true);
-}
-
 class WalTransactionDetector implements OpenTransactions {
   overlaps = 0;
   /** The last reader that saw the latest commit. Its process is forgotten once no such reader is left. */
@@ -119,9 +113,8 @@ class WalTransactionDetector implements OpenTransactions {
     if (this.writing() || !locks.read(descriptor, this.headerBytes)) return undefined;
     for (let reader = 0; reader < READ_LOCKS.length; reader++) {
       const lock = { start: READ_LOCKS.start + reader, length: 1 };
-      const isReading = seesLastCommit(this.header, reader) && locks.isLocked(descriptor, lock, "others");
-      // The reader gate holds lock 0 through this descriptor, which only the scope "anybody" omits.
-      if (isReading && (reader > 0 || locks.isLocked(descriptor, lock, "anybody"))) return lock;
+      const isReading = this.seesLastCommit(reader) && locks.isLocked(descriptor, lock, "others");
+      if (isReading) return lock;
     }
     return undefined;
   }
@@ -148,9 +141,12 @@ class WalTransactionDetector implements OpenTransactions {
     return [this.header.getUint32(LAST_FRAME_OFFSET, true), this.header.getUint32(BACKFILLED_OFFSET, true)];
   }
 
-  getDescriptor(): number | undefined {
-    this.resolveDescriptor();
-    return this.files.locks.setLock && this.descriptor;
+  /**
+   * Returns true if the holder of a read lock sees the latest commit. Lock 0 is for readers that do not use the WAL.
+   */
+  private seesLastCommit(reader: number): boolean {
+    const mark = this.header.getUint32(reader === 0 ? BACKFILLED_OFFSET : READ_MARKS_OFFSET + 4 * reader, true);
+    return mark === this.header.getUint32(LAST_FRAME_OFFSET, true);
   }
 
   private resolveDescriptor(): void {

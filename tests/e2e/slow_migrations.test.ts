@@ -1,10 +1,7 @@
 /** Tests sidecars beside processes that migrate, and then stay connected without writing. */
-import assert from "node:assert/strict";
-import process from "node:process";
 import { test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import { App } from "../harness/app.ts";
-import { skipTest } from "../harness/skip.ts";
 import { HISTORY, startSidecars } from "../harness/upgrading_cluster.ts";
 
 const COLUMNS = "id INTEGER PRIMARY KEY, text";
@@ -13,38 +10,9 @@ const REBUILD = `CREATE TABLE new_note(${COLUMNS}, stars); INSERT INTO new_note 
   ALTER TABLE new_note RENAME TO note`;
 const RESULTS = ["SELECT text, stars FROM note", "SELECT * FROM schema_migrations"];
 
-/** Starts a deferred transaction whenever Marmot holds the write lock, until the other node has the migration. */
-const MEET_EVERY_LOCK = `
-import fcntl, os, sqlite3, struct, time
-shm = os.open(db.execute("PRAGMA database_list").fetchall()[0][2] + "-shm", os.O_RDONLY)
-query, other, result = struct.pack("hhqqi4x", fcntl.F_WRLCK, 0, 120, 1, 0), sqlite3.connect(other_path, 60), 0
-while not other.execute("SELECT 1 FROM schema_migrations WHERE version = ?", (version,)).fetchall():
-    if fcntl.fcntl(shm, fcntl.F_GETLK, query)[0] != fcntl.F_UNLCK:
-        db.executescript("BEGIN; SELECT * FROM schema_migrations; DELETE FROM schema_migrations; ROLLBACK")
-        result += 1
-    time.sleep(0.0005)`;
-
 function record(version: number, sql: string): string {
   return `BEGIN IMMEDIATE; INSERT INTO schema_migrations VALUES (${version}); ${sql}; COMMIT`;
 }
-
-test("fails no deferred transaction that starts while a migration is installed or published", async (context) => {
-  if (process.platform !== "linux") return skipTest(context, "only Linux can delay the readers of a WAL");
-  await using cluster = await startSidecars(SCHEMA);
-  const { nodes: [a, b], plain } = cluster;
-  await cluster.settle();
-  await using tool = await App.start(a.path);
-  let meetings = 0;
-  for (const [version, sql] of ["UPDATE note SET text = upper(text)", REBUILD].entries()) {
-    plain.exec(record(version, sql));
-    await tool.script(record(version, sql));
-    const variables = `version, other_path = ${JSON.stringify([version, b.path])}`;
-    meetings += Number(await tool.python(variables + MEET_EVERY_LOCK));
-  }
-  assert.ok(meetings > 0);
-  await cluster.settle();
-  cluster.assertResults(...RESULTS);
-});
 
 for (const [kind, journal] of [["servers", "WAL"], ["queue workers", "DELETE"]]) {
   test(`keeps the first writes of two ${kind} that have migrated together`, async () => {

@@ -184,12 +184,6 @@ export class CommitWindows {
     return this.keepsReadersOut || (this.isOverdue && this.waitsBriefly && !this.hasBacklog);
   }
 
-  /** True if one transaction has outlasted the wait. The other limits also count the time before the last commit. */
-  get hasLongReader(): boolean {
-    const waitedMs = this.clock.now() - (this.wait?.readingSince ?? Infinity);
-    return this.isOverdue && waitedMs >= Math.min(this.maxDelayMs, MAX_READER_WAIT_MS);
-  }
-
   get hasOverlap(): boolean {
     return (this.appTransactions?.overlaps ?? 0) - this.overlaps.expired >= MIN_OVERLAPS;
   }

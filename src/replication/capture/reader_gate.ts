@@ -1,12 +1,11 @@
 /**
- * Decides when Marmot's write transactions keep readers out. A migration tool's next step then waits before its first
- * read, instead of failing at its first write. See docs/internals/schema.md#the-reader-gate.
+ * Decides when Marmot's write transactions keep the readers of a rollback journal out. A migration tool's next step then
+ * waits before its first read, instead of failing at its first write. See docs/internals/schema.md#the-reader-gate.
  */
 import type { Database } from "../../core/database_interface.ts";
-import type { Clock, OpenTransactions, Runtime } from "../../core/runtime_interface.ts";
+import type { Clock } from "../../core/runtime_interface.ts";
 import { hasInternalTables } from "../../sqlite/catalog/internal_tables.ts";
 import { beginGated, type GateRequest, PATIENCE_MS } from "../../sqlite/driver/gated_write.ts";
-import { journalMode } from "../../sqlite/driver/pragmas.ts";
 import { isSchemaInstalled } from "../../sqlite/install/installed_state.ts";
 import { readPendingMigration } from "../../sqlite/metadata/pending_migration.ts";
 
@@ -24,30 +23,30 @@ export interface ReaderGateOptions {
 }
 
 export class ReaderGate {
-  private readonly clock: Clock;
-  private readonly transactions: OpenTransactions | undefined;
   private lastStepAt = -Infinity;
   private commits = 0;
   /** The time of the first attempt since the last step or gated write. */
   private waitingSince: number | undefined;
 
-  constructor(private readonly db: Database, runtime: Runtime, private readonly options: ReaderGateOptions) {
-    this.clock = runtime.clock;
+  constructor(
+    private readonly db: Database,
+    private readonly clock: Clock,
+    private readonly options: ReaderGateOptions,
+  ) {
     if (db.beginExclusive === undefined) return;
-    this.transactions = runtime.openTransactions?.(db.path);
     // Marmot may have restarted during a series of migrations.
     if (hasInternalTables(db) && (!isSchemaInstalled(db) || readPendingMigration(db))) this.recordStep();
     db.beginGated = () => {
       // Triggers must not wait for a gap between readers. `JournalLock` queues behind them, and keeps new ones out too.
-      if (this.isActive && db.beginWrite && options.isInstalling() && journalMode(db) !== "wal") return undefined;
+      if (db.beginWrite !== undefined && options.isInstalling()) return false;
       const request = this.startAttempt();
-      const gate = request && beginGated(db, request);
-      if (gate !== undefined) this.recordWrite();
-      return gate;
+      const hasBegun = request !== undefined && beginGated(db, request);
+      if (hasBegun) this.recordWrite();
+      return hasBegun;
     };
   }
 
-  get isActive(): boolean {
+  private get isActive(): boolean {
     return this.db.beginGated !== undefined && this.clock.now() < this.lastStepAt + MAX_PAUSE_MS &&
       this.commits < SERVING_COMMITS && this.options.isAllowed();
   }
@@ -66,8 +65,7 @@ export class ReaderGate {
     if (!this.isActive) return undefined;
     const now = this.clock.now();
     this.waitingSince ??= now;
-    const mayWait = now < this.waitingSince + PATIENCE_MS && !this.options.isUrgent();
-    return { descriptor: this.transactions?.getDescriptor?.(), mayWait };
+    return { mayWait: now < this.waitingSince + PATIENCE_MS && !this.options.isUrgent() };
   }
 
   recordWrite(): void {

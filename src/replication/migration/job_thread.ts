@@ -58,7 +58,7 @@ export function runJob<Name extends JobName>(
   using db = openDatabase(job.dbPath, { busyTimeoutMs });
   disableCheckConstraints(db);
   disableAutoCheckpoint(db);
-  db.beginGated = () => job.gate && beginGated(db, job.gate, busyTimeoutMs);
+  db.beginGated = () => job.gate !== undefined && beginGated(db, job.gate, busyTimeoutMs);
   const context: JobContext = { ...job, db: wrap?.(db, job) ?? db, events: [] };
   const result = JOBS[job.name](context, job.input as never) as JobResult<Name>;
   return { result, events: context.events };

@@ -122,7 +122,6 @@ function createDispatcher(
 
 class NodeSqliteDatabase implements Database {
   beforeCommit: (() => void) | undefined;
-  beforeStatement: (() => void) | undefined;
   private readonly functions = new Map<string, Implementation>();
   private readonly functionOptions = new Map<string, FunctionOptions>();
   private authorizer: Authorizer | null = null;
@@ -139,7 +138,6 @@ class NodeSqliteDatabase implements Database {
   /** @throws BusyError while it is suspended */
   get db(): DatabaseSync {
     if (this.connection === undefined) throw new BusyError("database is locked");
-    this.beforeStatement?.();
     return this.connection;
   }
 
@@ -345,8 +343,7 @@ export function describeWriteError(error: Error): string {
  */
 export function transaction<T>(db: Database, kind: "DEFERRED" | "IMMEDIATE", body: () => T, attempts = 1): T {
   if (enclosedConnections.has(db) || (kind === "DEFERRED" && blockingConnections.has(db))) return body();
-  using gate = kind === "IMMEDIATE" ? db.beginGated?.() : undefined;
-  if (kind === "DEFERRED" || (gate === undefined && !db.beginWrite?.())) begin(db, kind, attempts);
+  if (kind === "DEFERRED" || !(db.beginGated?.() || db.beginWrite?.())) begin(db, kind, attempts);
   let release: (() => void) | undefined;
   try {
     if (kind === "IMMEDIATE") release = db.walGuard?.protect();

@@ -56,18 +56,7 @@ export class ReaderWalGuard implements WalGuard {
     const reader = this.attach();
     const salt = reader && this.readSalt(reader);
     // An empty WAL cannot be reset, and a nested call is covered by the outer one.
-    const read = salt === undefined ? undefined : this.beginRead();
-    if (reader === undefined || read === undefined) return () => {};
-    return () => {
-      using _read = read;
-      const saltNow = this.readSalt(reader);
-      if (saltNow !== salt && saltNow !== undefined) this.waitForCheckpoint();
-    };
-  }
-
-  beginRead(): Disposable | undefined {
-    const reader = this.attach();
-    if (reader === undefined || reader.db.isTransaction) return undefined;
+    if (reader === undefined || salt === undefined || reader.db.isTransaction) return () => {};
     reader.db.exec("BEGIN");
     try {
       reader.read.get();
@@ -75,7 +64,14 @@ export class ReaderWalGuard implements WalGuard {
       if (reader.db.isTransaction) reader.db.exec("ROLLBACK");
       throw error;
     }
-    return { [Symbol.dispose]: () => reader.db.exec("ROLLBACK") };
+    return () => {
+      try {
+        const saltNow = this.readSalt(reader);
+        if (saltNow !== salt && saltNow !== undefined) this.waitForCheckpoint();
+      } finally {
+        reader.db.exec("ROLLBACK");
+      }
+    };
   }
 
   isWalDeleted(): boolean {
