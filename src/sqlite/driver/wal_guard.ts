@@ -53,6 +53,9 @@ export class ReaderWalGuard implements WalGuard {
   }
 
   protect(): () => void {
+    // A replaced file can leave a WAL beside a rollback journal, whose exclusive lock would block the second connection.
+    const hasNewWal = this.reader === undefined && this.db.isOpen && existsSync(`${this.path}-wal`);
+    if (hasNewWal && this.db.prepare("PRAGMA main.journal_mode").get()!.journal_mode !== "wal") return () => {};
     const reader = this.attach();
     const salt = reader && this.readSalt(reader);
     // An empty WAL cannot be reset, and a nested call is covered by the outer one.

@@ -1,5 +1,6 @@
 /** Tests the reader gate against a second connection that uses deferred transactions. */
 import assert from "node:assert/strict";
+import { writeFileSync } from "node:fs";
 import { DatabaseSync } from "node:sqlite";
 import { test } from "node:test";
 import { ReaderGate } from "../../../../src/replication/capture/reader_gate.ts";
@@ -33,6 +34,13 @@ test("makes a reader wait during a write, and leaves no lock behind", async () =
   write(() => assert.throws(count, /locked/));
   tool.exec(`BEGIN; SELECT * FROM note; ${INSERT}; COMMIT`);
   assert.equal(count(), 2);
+});
+
+test("writes although a replaced file has left its empty WAL behind", async () => {
+  await using setup = await openGatedDatabase();
+  writeFileSync(`${setup.db.path}-wal`, "");
+  setup.write();
+  assert.equal(setup.count(), 1);
 });
 
 test("never delays the readers of a WAL", async () => {
