@@ -79,7 +79,6 @@ test("inserts around a rebuild are all kept with their children, and a replaced 
   const logged = (await listConflicts(b.path, {})).map(({ table, kind }) => `${table} ${kind}`);
   assert.deepEqual(logged.filter((entry) => !entry.endsWith("renumbered")), ["account update/update"]);
   assert.ok(logged.includes("account renumbered"), String(logged));
-  assert.match(formatStatus(await readStatus(b.path)), /^copy +\S+discarded-migration\.db: /m);
 });
 
 test("references follow a renumbered row through a shared ID and through composite keys", async () => {
@@ -226,6 +225,7 @@ test("a node whose unrecorded migration is contradicted waits, and its version r
   cluster.assertResults(...RESULTS, "SELECT * FROM setting", "SELECT name, type FROM pragma_table_info('price')");
   const logged = (await listConflicts(b.path, {})).map(({ loser: { row } }) => row?.name);
   assert.ok(logged.includes("bob") && logged.includes("version"), String(logged));
+  assert.match(formatStatus(await readStatus(b.path)), /^copy +\S+discarded-migration\.db: /m);
 });
 
 test("with local schemas, a node resyncs although it and its only running peer have rebuilt a table", async () => {
