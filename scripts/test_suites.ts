@@ -209,6 +209,7 @@ export const EXECUTABLE_TESTS: Readonly<Record<string, Names>> = {
     "cluster/fault_matrix",
     "cluster/fault_matrix_invited",
     "cluster/machine_replacement",
+    "cluster/restored_majority",
     "cluster/site_recovery",
     "cluster/slow_machine",
     "cluster/take_over_backup",

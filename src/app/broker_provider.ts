@@ -27,7 +27,7 @@ import { BrokerPeer } from "../broker/autocluster/peer.ts";
 import { findGatewaysIfStale } from "../broker/autocluster/seed_rejoin.ts";
 import { createDirectoryError } from "../broker/server/error_messages.ts";
 import { createBrokerDirectories, getBrokerFiles, loadOrCreatePublicKey } from "../broker/server/files.ts";
-import { parseNatsAddress } from "../nats/address.ts";
+import { GATEWAY_URL_PREFIX, parseNatsAddress } from "../nats/address.ts";
 import type { GatewayAccess } from "../nats/options.ts";
 import { readMemberFile, writeMemberFile } from "../state/membership_file.ts";
 import { omitOwnGateway, saveGateways } from "./known_gateways.ts";
@@ -38,7 +38,6 @@ import { readNodeReports } from "../cluster/node_directory.ts";
 import { LEAVING_FEATURE, LEAVING_SHRINK_FEATURE, listNodesWithout } from "../cluster/node_report.ts";
 import type { BrokerRole } from "../host/departure.ts";
 
-const GATEWAY_URL_PREFIX = "marmot://";
 const TOPOLOGY_TIMEOUT_MS = 10_000;
 
 export interface BrokerProvider {

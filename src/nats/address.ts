@@ -7,6 +7,7 @@ const FORMAT_ADVICE = "Use the form nats://host:4222, or tls://host:4222 to requ
 
 /** Every gateway certificate is issued for this name, regardless of address. No public CA can sign for it. */
 export const GATEWAY_SERVER_NAME = "door.marmot.internal";
+export const GATEWAY_URL_PREFIX = "marmot://";
 export const GATEWAY_ADVICE =
   "Start the node that issued the invitation, or join again with a new invitation (--join).";
 

@@ -262,6 +262,6 @@ export class JetStreamChangeStream implements ChangeStream {
 }
 
 /** Parses an RFC 3339 timestamp, truncating to milliseconds like delivery times. Runtimes differ in how they round. */
-function parseTimestamp(timestamp: string): number {
+export function parseTimestamp(timestamp: string): number {
   return Date.parse(timestamp.replace(/(\.\d{3})\d+/, "$1"));
 }

@@ -3,7 +3,7 @@ import assert from "node:assert/strict";
 import { mkdirSync, readFileSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { test } from "node:test";
-import { findTakeoverNode } from "../../src/broker/autocluster/candidates.ts";
+import { queryOtherMembers } from "../../src/broker/autocluster/candidates.ts";
 import { AddressBook } from "../../src/broker/gateway/address_book.ts";
 import { AddressExchange, type StoredMembership } from "../../src/broker/gateway/address_exchange.ts";
 import { createGatewayCertificates } from "../../src/broker/gateway/certificate_authority.ts";
@@ -127,7 +127,7 @@ test("a starting broker asks a moved member about revocations and takeovers", as
   await copyPeerRevocations(node.folder, plan, node.key, () => [moved.address]);
   assert.deepEqual(node.store.revocations(), [forgotten]);
   new ClusterPlanStore(moved.folder).recordTakeover(plan.id);
-  assert.equal((await findTakeoverNode(plan, node.key, () => [moved.address]))?.name, "moved");
+  assert.equal((await queryOtherMembers(plan, node.key, () => [moved.address])).successor?.name, "moved");
 });
 
 test("a damaged address file is reported once, and replaced by the next entry", async () => {

@@ -67,21 +67,25 @@ export async function findMembershipReport(
 }
 
 /**
- * Returns the member that has taken over the cluster without this node, if any.
+ * Returns the other members whose gateways respond, and the one that has taken over the cluster without this node.
  * @param key this node's public nkey
  * @param locate returns the addresses at which to try a member's gateway
  */
-export async function findTakeoverNode(
+export async function queryOtherMembers(
   { id, members }: ClusterPlan,
   key: string,
   locate: (member: BrokerCandidate) => readonly string[],
-): Promise<BrokerCandidate | undefined> {
+): Promise<{ readonly reachable: ReadonlySet<BrokerCandidate>; readonly successor: BrokerCandidate | undefined }> {
   const signal = AbortSignal.timeout(QUERY_TIMEOUT_MS);
   const queries = members.filter((member) => member.key !== key).flatMap((member) =>
-    locate(member).map(async (address) => {
-      const { takenOverClusterIds } = await fetchClusterReport(address, member.authority, { key }, signal);
-      return takenOverClusterIds.includes(id) ? member : undefined;
-    })
+    locate(member).map(async (address) => ({
+      member,
+      ...await fetchClusterReport(address, member.authority, { key }, signal),
+    }))
   );
-  return (await Promise.all(queries)).find((member) => member !== undefined);
+  const reports = await Promise.all(queries);
+  return {
+    reachable: new Set(reports.filter(({ isReachable }) => isReachable).map(({ member }) => member)),
+    successor: reports.find(({ takenOverClusterIds }) => takenOverClusterIds.includes(id))?.member,
+  };
 }

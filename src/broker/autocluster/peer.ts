@@ -28,7 +28,7 @@ import {
 import { ClusterInspector } from "../server/cluster_view.ts";
 import type { EmbeddedServer } from "../server/supervisor.ts";
 import { BrokerSelector } from "./broker_selector.ts";
-import { findReachableAddresses, findTakeoverNode } from "./candidates.ts";
+import { findReachableAddresses, queryOtherMembers } from "./candidates.ts";
 import type { LocalBroker } from "./local_broker.ts";
 import { BrokerReplacer, LEAVING_CHECK_INTERVAL_MS } from "./replace_server.ts";
 import { ClusterSeed, finishMigration } from "./seed.ts";
@@ -37,6 +37,7 @@ import { isShrinkingTo, shrinkCluster } from "./shrink.ts";
 import { ACCESS_KEY } from "../gateway/access_registry.ts";
 import { omitDeparted } from "../gateway/departed_keys.ts";
 import { BrokerHandOver } from "./hand_over.ts";
+import { StoreDivergence } from "./store_divergence.ts";
 
 /** Polling covers lost change notifications. */
 const POLL_INTERVAL_MS = 5_000;
@@ -80,6 +81,7 @@ export class BrokerPeer {
   readonly #shutdown = new AbortController();
   readonly #changes = new Notifier();
   readonly #plans: ClusterPlanStore;
+  readonly #divergence: StoreDivergence;
   #running: Promise<void> | undefined;
   #connection: NatsBroker | undefined;
   #seed: ClusterSeed | undefined;
@@ -102,7 +104,12 @@ export class BrokerPeer {
     private readonly log: Log,
   ) {
     this.#plans = new ClusterPlanStore(options.folder);
+    this.#divergence = new StoreDivergence(this.#plans, options.keyFile, log);
     local.changes.subscribe(() => this.#updateServers());
+    local.quorumStatus.subscribe((reason) => {
+      if (reason === undefined) this.#changes.notify();
+      else void this.#divergence.noteLatestMessages();
+    });
   }
 
   /**
@@ -110,14 +117,20 @@ export class BrokerPeer {
    * clustered broker fails to start, it is retried later and the node uses the other brokers.
    */
   async start(): Promise<void> {
-    const { local, options: { folder, isCandidate } } = this;
+    const { local, options: { folder, key, isCandidate } } = this;
     if (local.server !== undefined) return;
     if (local.isStandalone) return await local.start();
     const plan = this.#plans.read();
     if (local.isSeed && plan !== undefined && !this.#isMember(plan)) {
       throw staleDirectoryError(folder, "a node with a broker", "this node left the cluster");
     }
-    if (plan?.ready === true && await this.#leaveIfTakenOver(plan)) return;
+    if (plan?.ready === true) {
+      const { reachable, successor } = await queryOtherMembers(plan, key, (member) => local.locate(member));
+      if (successor !== undefined) return await this.#leaveCluster([successor]);
+      await this.#divergence.noteLatestMessages();
+      // Fewer members cannot respond until this broker completes their quorum.
+      if (2 * reachable.size > plan.members.length) await this.#discardStoreIfDiverged();
+    }
     const runsBroker = plan !== undefined && this.#shouldRunBroker(plan);
     if (runsBroker) await this.#startBroker(plan);
     // A seed that has moved announces its addresses through a candidate's gateway.
@@ -234,6 +247,9 @@ export class BrokerPeer {
       this.#seed ??= new ClusterSeed(local, { ...this.options, signal: this.#shutdown.signal }, this.log);
       return await this.#seed.reconcile(registry, this.#seedGoal);
     }
+    if (local.server !== undefined && !local.quorumStatus.isLost && await this.#discardStoreIfDiverged()) {
+      await this.#startBroker(this.#plans.read()!);
+    }
     // A broker without a quorum may have been removed, which is checked when the registry proves unreachable.
     let stored = await (local.quorumStatus.isLost ? BROKERS_KEY.get(registry) : BROKERS_KEY.getWatched(registry));
     const localPlan = this.#plans.read();
@@ -324,10 +340,21 @@ export class BrokerPeer {
     else if (this.#isRemoved(localPlan, topology)) await this.#retire(localPlan, topology);
   }
 
-  async #leaveIfTakenOver(plan: ClusterPlan): Promise<boolean> {
-    const successor = await findTakeoverNode(plan, this.options.key, (member) => this.local.locate(member));
+  async #leaveIfTakenOver(plan: ClusterPlan): Promise<void> {
+    const { successor } = await queryOtherMembers(plan, this.options.key, (member) => this.local.locate(member));
     if (successor !== undefined) await this.#leaveCluster([successor]);
-    return successor !== undefined;
+  }
+
+  /** Returns true if it has stopped the broker and set its store aside. */
+  async #discardStoreIfDiverged(): Promise<boolean> {
+    const stream = await this.#divergence.findDivergedStream(() =>
+      this.#others.flatMap((other) => this.local.locate(other))
+    );
+    if (stream === undefined || this.#shutdown.signal.aborted) return false;
+    await this.#stopMaintenance();
+    await this.local.stop();
+    await this.#divergence.setStoreAside(stream);
+    return true;
   }
 
   #isMember(plan: ClusterPlan, key = this.options.key): boolean {
@@ -417,6 +444,7 @@ export class BrokerPeer {
     await this.#stopMaintenance();
     await this.local.stop();
     this.#plans.retire();
+    this.#divergence.forgetMessages();
     this.local.quorumStatus.update(undefined);
     this.log.info("this node's broker was removed from the cluster");
   }

@@ -26,6 +26,7 @@ const STORE_CORRUPT_MESSAGE =
  */
 const RECORD_HEADER_BYTES = 22;
 const SEQUENCE_OFFSET = 4;
+const TIME_OFFSET = 12;
 const SUBJECT_LENGTH_OFFSET = 20;
 const LENGTH_BYTES = 4;
 const HASH_BYTES = 8;
@@ -36,6 +37,13 @@ const BLOCK_BYTES = 8 * 1024 * 1024;
 const HASH_BUDGET_MS = 5_000;
 /** Object stores are skipped. They hold many snapshot chunks, whose digests are verified when they are downloaded. */
 const OBJECT_STORE_PREFIX = "OBJ_";
+const MAX_LATEST_SUBJECTS = 32;
+
+export interface StoredMessage {
+  readonly subject: string;
+  readonly sequence: number;
+  readonly time: number;
+}
 
 /** Deletes a corrupt store if the other brokers can replace all of its streams. The broker must not be running. */
 export async function resetStoreIfCorrupt(
@@ -56,6 +64,38 @@ export async function resetStoreIfCorrupt(
     await rm(store, { recursive: true });
     log.warn(STORE_RESET_MESSAGE, { streams });
   }
+}
+
+/** Returns, for each stream, the last messages of the subjects that were written most recently. */
+export async function readLatestMessages(store: string): Promise<Map<string, StoredMessage[]>> {
+  const folder = join(store, "$G", "streams");
+  const streams = new Map<string, StoredMessage[]>();
+  for (const name of existsSync(folder) ? await readdir(folder) : []) {
+    const blocksPath = join(folder, name, "msgs");
+    if (name.startsWith(OBJECT_STORE_PREFIX) || !existsSync(blocksPath)) continue;
+    const numbers = (await readdir(blocksPath)).filter((file) => file.endsWith(".blk")).map((file) => parseInt(file));
+    if (numbers.length === 0) continue;
+    const latest = listLatestMessages(await readFile(join(blocksPath, `${Math.max(...numbers)}.blk`)));
+    streams.set(name, latest.sort((a, b) => b.sequence - a.sequence).slice(0, MAX_LATEST_SUBJECTS));
+  }
+  return streams;
+}
+
+/** Stops at an incomplete record, which a crash can leave. */
+export function listLatestMessages(block: Buffer): StoredMessage[] {
+  const latest = new Map<string, StoredMessage>();
+  for (let rest = block; rest.length >= RECORD_HEADER_BYTES;) {
+    const length = rest.readUInt32LE() % HEADERS_FLAG;
+    const subjectEnd = RECORD_HEADER_BYTES + rest.readUInt16LE(SUBJECT_LENGTH_OFFSET);
+    if (length < subjectEnd || length > rest.length) break;
+    const subject = rest.toString("utf8", RECORD_HEADER_BYTES, subjectEnd);
+    const sequence = Number(rest.readBigUInt64LE(SEQUENCE_OFFSET));
+    const time = Number(rest.readBigUInt64LE(TIME_OFFSET) / 1_000_000n);
+    // The highest bits of a sequence mark erased messages and tombstones.
+    if (sequence > 0 && Number.isSafeInteger(sequence)) latest.set(subject, { subject, sequence, time });
+    rest = rest.subarray(length);
+  }
+  return [...latest.values()];
 }
 
 /** Returns the names of the streams that contain a corrupt message, and of the streams that have no other replica. */
