@@ -71,7 +71,10 @@ export class BrokerDisk {
     const { hasServer, restore } = this.backup!;
     if (cluster.has("conflict")) await writeConflicts(cluster, random, step, 8);
     // The restore destroys what only the server has.
-    if (hasServer) await cluster.endRound();
+    if (hasServer) {
+      await cluster.endRound();
+      nodes[0]!.interruption = undefined;
+    }
     const [server, devices] = hasServer ? [nodes[0]!, nodes.slice(1)] : [undefined, nodes];
     // The devices lose different amounts.
     if (random.below(2) === 0) random.pick(devices).disconnect();
