@@ -7,7 +7,7 @@ import {
   prepareRejoin,
   staleDirectoryError,
 } from "../broker/autocluster/seed_rejoin.ts";
-import { AddressExchange } from "../broker/gateway/address_exchange.ts";
+import { AddressExchange, type AddressExchangeOptions } from "../broker/gateway/address_exchange.ts";
 import { createGatewayCertificates } from "../broker/gateway/certificate_authority.ts";
 import { DEFAULT_GATEWAY_PORT } from "../broker/gateway/protocol.ts";
 import { Gateway, type GatewayBackend } from "../broker/gateway/server.ts";
@@ -42,14 +42,9 @@ interface RunningServer {
   stop(): Promise<void>;
 }
 
-export interface EmbeddedBrokerOptions {
-  /** The absolute path of the data directory, `<database>-marmot`. */
-  readonly folder: string;
+export interface EmbeddedBrokerOptions extends Pick<AddressExchangeOptions, "folder" | "key" | "keyFile"> {
   /** The host name and database path, for display. */
   readonly name: string;
-  /** This node's public nkey, and the file that contains its seed. */
-  readonly key: string;
-  readonly keyFile: string;
   readonly isSeed: boolean;
   readonly isEphemeral?: boolean;
   readonly server: Omit<ServerOptions, "folder" | "signal">;

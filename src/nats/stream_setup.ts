@@ -45,12 +45,9 @@ export const STREAM_DEFAULTS: StreamsOptions = {
 };
 
 /** The desired configuration of one stream. */
-export interface StreamPlan {
+export interface StreamPlan extends Pick<StreamsOptions, "replicas" | "retentionAgeMs" | "retentionBytes"> {
   readonly name: string;
   readonly subject: string;
-  readonly replicas: number;
-  readonly retentionAgeMs: number;
-  readonly retentionBytes: number;
   /** No size was configured, so a limit that a broker derived from its disk is accepted. */
   readonly hasDefaultSize?: boolean;
 }

@@ -7,22 +7,19 @@ import { sleepUnlessAborted } from "../core/async.ts";
 import type { Broker } from "../core/broker_interface.ts";
 import { errorMessage } from "../core/errors.ts";
 import { supportsWatch } from "../core/registry_client.ts";
-import type { Runtime } from "../core/runtime_interface.ts";
 import { timeUntilTick } from "../core/ticks.ts";
 import type { Replication } from "../replication/replication.ts";
 import { fold } from "../sqlite/driver/quote.ts";
 import { retryDatabase } from "../sqlite/driver/retry.ts";
 import { readParkedOrigins } from "../sqlite/metadata/parked_changes.ts";
-import { type NodePlace, withDatabase } from "../state/data_directory.ts";
+import { withDatabase } from "../state/data_directory.ts";
+import type { NodeContext } from "./context.ts";
 
 const CHECK_INTERVAL_MS = 5_000;
 /** Each check polls all nodes, so checks become rarer while a table waits for a migration. */
 const MAX_CHECK_INTERVAL_MS = 300_000;
 
-interface Context {
-  readonly place: NodePlace;
-  readonly runtime: Runtime;
-  readonly signal: AbortSignal;
+interface Context extends Pick<NodeContext, "place" | "runtime" | "signal"> {
   replication(): Replication;
 }
 

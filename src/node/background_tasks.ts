@@ -6,11 +6,9 @@ import type { Broker } from "../core/broker_interface.ts";
 import { DEFAULT_VERIFY_EVERY_MS } from "../core/defaults.ts";
 import type { NodePlace } from "../state/data_directory.ts";
 import { requestCommit } from "../state/commit_request.ts";
-import type { Problems } from "../core/problems.ts";
 import type { Replication } from "../replication/replication.ts";
 import { type ListedNode, listNodes, listNodesCached } from "../cluster/node_directory.ts";
 import { reportStopped, respondToStatusPolls } from "../cluster/status_poll.ts";
-import type { Runtime } from "../core/runtime_interface.ts";
 import type { WakeSource } from "../core/task_runner.ts";
 import { removeAbandonedTempFiles } from "../snapshot/create.ts";
 import { expireTransfers } from "../snapshot/transfer/expiry.ts";
@@ -20,6 +18,7 @@ import { runBrokerCacheScheduler } from "../snapshot/broker_cache_scheduler.ts";
 import { readStatusFile } from "../state/status.ts";
 import { monitorAbandonedTables } from "./abandoned_tables.ts";
 import { observeBackup } from "./backup_observer.ts";
+import type { NodeContext } from "./context.ts";
 import { monitorLocalMigrations } from "./local_migrations.ts";
 import { monitorRetention } from "./retention_monitor.ts";
 import { runVerifyScheduler } from "./verify_scheduler.ts";
@@ -34,12 +33,8 @@ import { assertInvariant } from "../core/errors.ts";
 const STOP_REPORT_TIMEOUT_MS = 200;
 const NO_QUORUM_MESSAGE = "broker cannot store messages; queuing changes locally";
 
-interface TaskContext {
-  readonly place: NodePlace;
+interface TaskContext extends NodeContext {
   readonly site: SiteLayout;
-  readonly runtime: Runtime;
-  readonly problems: Problems;
-  readonly signal: AbortSignal;
   /** Wakes a task after a commit by any process, or a change of the schema, a cursor or the connection. */
   readonly activity: WakeSource;
   /** Returns the replication loop of the current database session. */

@@ -5,23 +5,19 @@
 import { SNAPSHOT_KEY, type SnapshotPlan, type SnapshotRecord } from "../snapshot/scheduler.ts";
 import type { Registry } from "../core/broker_interface.ts";
 import { supportsWatch } from "../core/registry_client.ts";
-import type { Runtime } from "../core/runtime_interface.ts";
 import { runTask } from "../core/task_runner.ts";
 import { type BackupState, readBackupFile, writeBackupFile } from "../state/backup_file.ts";
-import type { NodePlace } from "../state/data_directory.ts";
 import { WATERMARK_KEY } from "../cluster/archive_progress.ts";
 import { type NodeReport, STORE_REPORT_FEATURE } from "../cluster/node_report.ts";
 import { NODES_KEY } from "../cluster/status_poll.ts";
+import type { NodeContext } from "./context.ts";
 
 /** The cursors are compared with the last snapshot once per snapshot interval, but not more often than this. */
 const MIN_INTERVAL_MS = 600_000;
 /** Older versions do not record their interval. A long one avoids false alarms during an upgrade. */
 const ASSUMED_INTERVAL_MS = 24 * 3_600_000;
 
-interface ObserverContext {
-  readonly place: NodePlace;
-  readonly runtime: Pick<Runtime, "clock" | "log">;
-  readonly signal: AbortSignal;
+interface ObserverContext extends Pick<NodeContext, "place" | "runtime" | "signal"> {
   cursors(): readonly number[];
 }
 

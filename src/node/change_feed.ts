@@ -3,9 +3,7 @@
  * sqlite/writer/change_feed_table.ts.
  */
 import { EXIT, MarmotError } from "../core/errors.ts";
-import type { NodePlace } from "../state/data_directory.ts";
 import { retryDatabase } from "../sqlite/driver/retry.ts";
-import type { Runtime } from "../core/runtime_interface.ts";
 import { fold } from "../sqlite/driver/quote.ts";
 import type {
   ChangeFeedEntry,
@@ -17,6 +15,7 @@ import { Alarm, sleepUntilWoken } from "../core/async.ts";
 import { SqlText, type SqlValue } from "../wire/change.ts";
 import { pollUntil } from "../core/retry.ts";
 import { STARTUP_WAIT_MS } from "../state/startup.ts";
+import type { NodeContext } from "./context.ts";
 
 /** A feed ID starts with this many digits of the node ID, because entry numbers are only meaningful on one node. */
 const NODE_PREFIX_LENGTH = 8;
@@ -61,10 +60,7 @@ export interface ChangesOptions {
   readonly signal?: AbortSignal | undefined;
 }
 
-export interface ChangeFeedSource {
-  readonly place: NodePlace;
-  readonly runtime: Runtime;
-  readonly signal: AbortSignal;
+export interface ChangeFeedSource extends Pick<NodeContext, "place" | "runtime" | "signal"> {
   /** Returns the current replication loop, which changes when the database is reopened. */
   readonly replication: () => {
     readonly nodeId: string;

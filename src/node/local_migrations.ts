@@ -4,14 +4,14 @@
  */
 import type { Registry } from "../core/broker_interface.ts";
 import { formatCommand } from "../core/format.ts";
-import type { Problems } from "../core/problems.ts";
 import { jsonKey, supportsWatch } from "../core/registry_client.ts";
 import { CHANGED_PATHS_TABLE } from "../core/table_filter.ts";
-import { runTask, type TaskContext, type WakeSource } from "../core/task_runner.ts";
+import { runTask, type WakeSource } from "../core/task_runner.ts";
 import type { Replication } from "../replication/replication.ts";
 import { computeMigrationDigest } from "../sqlite/copy/content_digest.ts";
 import { readUserVersion } from "../sqlite/ddl/user_version.ts";
-import { type NodePlace, withDatabase } from "../state/data_directory.ts";
+import { withDatabase } from "../state/data_directory.ts";
+import type { NodeContext } from "./context.ts";
 
 /** The states through which the nodes have migrated, in the order in which the first node reached each. */
 const STATES_KEY = jsonKey<readonly MigratedState[]>("local-migrations", []);
@@ -25,9 +25,7 @@ interface MigratedState {
   readonly hasRows: boolean;
 }
 
-interface Context extends TaskContext {
-  readonly place: NodePlace;
-  readonly problems: Problems;
+interface Context extends NodeContext {
   readonly activity: WakeSource;
   replication(): Replication;
 }

@@ -7,11 +7,10 @@ import type { Broker, Registry } from "../core/broker_interface.ts";
 import type { RowDifference, VerificationResult } from "../replication/repair/verification.ts";
 import type { Engine } from "../replication/engine.ts";
 import { fold } from "../sqlite/driver/quote.ts";
-import { type NodePlace, toDatabaseError } from "../state/data_directory.ts";
-import { msSince, type Problems } from "../core/problems.ts";
+import { toDatabaseError } from "../state/data_directory.ts";
+import { msSince } from "../core/problems.ts";
 import { BacklogTracker } from "../cluster/backlog_tracker.ts";
 import { listNodes } from "../cluster/node_directory.ts";
-import type { Runtime } from "../core/runtime_interface.ts";
 import { jsonKey, supportsWatch } from "../core/registry_client.ts";
 import { runTask } from "../core/task_runner.ts";
 import { type Claim, TaskLease, TimestampClamp } from "../core/task_lease.ts";
@@ -26,6 +25,7 @@ import {
 } from "../state/verify_report.ts";
 import type { NodeStatus } from "../state/status.ts";
 import { findOrphans, isCaughtUp } from "../doctor/orphan_check.ts";
+import type { NodeContext } from "./context.ts";
 import { isConclusive, listUncomparedTables, updateDifferingTables } from "./differing_tables.ts";
 import { toDisplayValue } from "../wire/change.ts";
 import { DAMAGE_REASON } from "../state/damage_marker.ts";
@@ -81,11 +81,7 @@ interface VerifySchedule {
   readonly ends?: readonly number[];
 }
 
-interface VerifyContext {
-  readonly place: NodePlace;
-  readonly runtime: Runtime;
-  readonly problems: Problems;
-  readonly signal: AbortSignal;
+interface VerifyContext extends NodeContext {
   engine(): Engine;
   status(): Pick<NodeStatus, "connected" | "shards" | "parked">;
 }

@@ -1,8 +1,6 @@
 /** Connects the parts that replicate one open database, and offers their operations. loop.ts runs them. */
 import { Alarm, untilAborted } from "../core/async.ts";
 import type { Broker } from "../core/broker_interface.ts";
-import type { Database } from "../core/database_interface.ts";
-import type { Problems } from "../core/problems.ts";
 import type { Runtime } from "../core/runtime_interface.ts";
 import type { TablePatterns } from "../core/table_filter.ts";
 import { Notifier } from "../core/task_runner.ts";
@@ -23,8 +21,7 @@ import { CommitWatcher, ReplacedError } from "./capture/commit_watcher.ts";
 import { ReaderGate } from "./capture/reader_gate.ts";
 import { TablePlacements } from "./capture/table_placement.ts";
 import { CaptureScheduler, type SharedParts } from "./capture_scheduler.ts";
-import { Engine, type InstallSettings } from "./engine.ts";
-import type { ReplicationSettings } from "./settings.ts";
+import { Engine, type EngineOptions, type InstallSettings } from "./engine.ts";
 import { Housekeeping } from "./housekeeping.ts";
 import { LeaseProtocol, type LeaseProtocolOptions } from "./lease/lease_protocol.ts";
 import { type LoopParts, runLoop } from "./loop.ts";
@@ -37,18 +34,14 @@ import { ReplicaResync } from "./replica_resync.ts";
 import { PostponedError, WorkGaps } from "./work_gaps.ts";
 
 /** The settings and callbacks for replicating one open database. */
-export interface ReplicationOptions extends Pick<LeaseProtocolOptions, "lease" | "listOldNodes" | "rewind"> {
-  readonly db: Database;
+export interface ReplicationOptions
+  extends
+    Pick<LeaseProtocolOptions, "lease" | "listOldNodes" | "rewind">,
+    Pick<EngineOptions, "db" | "nonce" | "problems" | "nodeSettings" | "shards" | "frameBytes"> {
   readonly place: NodePlace;
-  readonly nonce: string;
   readonly runtime: Runtime;
-  readonly problems: Problems;
-  readonly nodeSettings: ReplicationSettings;
-  readonly shards: number;
   /** True if the file has replaced another one, and its WAL was not empty when the node reopened it. */
   readonly inheritsWal?: boolean;
-  /** See `EngineOptions.frameBytes`. */
-  readonly frameBytes: number | undefined;
   /** Returns true if every node is known to read message version 5. It is cheap, and checks again if necessary. */
   readonly maySendVersion5: () => boolean;
   readonly maySendVersion7: () => boolean | undefined;

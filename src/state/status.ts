@@ -141,7 +141,7 @@ export interface TableTraffic {
 }
 
 /** The status of a database, combined from the database and its status file. `marmot status --json` prints it. */
-export interface StatusReport {
+export interface StatusReport extends Omit<NodeStatus, "id" | "pid" | "onlyReaders" | "lockedByCommand" | "ended"> {
   readonly db: string;
   readonly running: boolean;
   /** What a running node is doing or waiting for. Present only until it captures changes. */
@@ -154,14 +154,8 @@ export interface StatusReport {
   readonly alone?: true;
   /** Absent unless the node runs and knows the state of its brokers. */
   readonly redundancy?: Redundancy;
-  readonly connected: boolean;
-  readonly broker: string | null;
-  readonly shards: readonly ShardStatus[];
   /** The number of entries per table that have not been read back from the stream. */
   readonly pending: readonly { readonly table: string; readonly entries: number }[];
-  readonly parked: readonly ParkedTable[];
-  readonly stops: readonly string[];
-  readonly excluded: readonly { readonly name: string; readonly reason: string }[];
   /** Tables whose next ID has reached at least half of the signed 32-bit integer range. */
   readonly largeIds?: readonly { readonly table: string; readonly next: number }[];
   readonly conflicts?: ConflictCounts;
@@ -179,16 +173,10 @@ export interface StatusReport {
   readonly verified?: LastVerified | undefined;
   /** Active problems, as in `NodeStatus`. Empty while Marmot is not running. */
   readonly problems?: readonly Problem[];
-  readonly events?: readonly EventCount[];
-  readonly rows?: readonly TableTraffic[];
-  readonly locks?: NonNullable<NodeStatus["locks"]>;
   /** The tables with a capture gap whose repair has not ended. Absent if there are none. */
   readonly unrepaired?: readonly string[];
   /** Absent while Marmot is not running, and if the cluster has never used the write lease. */
   readonly lease?: LeaseStatus;
-  readonly migration?: MigrationStatus;
-  /** Present while received messages wait for Marmot's next commit. */
-  readonly commitWait?: CommitWaitReason;
   /**
    * The position to pass to `marmot wait` on another node. It is null while changes are pending, because they have no
    * stream sequence yet.

@@ -6,7 +6,7 @@ import { pollUntil } from "../../core/retry.ts";
 import { readForeignKeys } from "../../sqlite/catalog/foreign_keys.ts";
 import { hasInternalTables } from "../../sqlite/catalog/internal_tables.ts";
 import { readSchema, type Table } from "../../sqlite/catalog/introspect.ts";
-import { deriveMergeRules } from "../../sqlite/catalog/merge_rules.ts";
+import { deriveMergeRules, type MergeRules } from "../../sqlite/catalog/merge_rules.ts";
 import { fold } from "../../sqlite/driver/quote.ts";
 import { chooseUpdateCapture } from "../../sqlite/install/table_merge.ts";
 import { groupTriggersByTable } from "../../sqlite/install/trigger_order.ts";
@@ -40,16 +40,11 @@ interface MergeRequest {
   readonly reset: boolean;
 }
 
-interface TableReport {
+interface TableReport extends Pick<MergeRules, "max" | "sum" | "groups"> {
   readonly table: string;
   readonly merge: MergeMode;
-  readonly max: readonly string[];
-  /** Absent if there are none. */
-  readonly sum?: readonly string[];
   /** The columns other than the key whose updates replace the whole row. */
   readonly whole: readonly string[];
-  /** The sets of columns that are merged as one. */
-  readonly groups: readonly (readonly string[])[];
   /** Why the table cannot merge columns, although the policy asks for it. */
   readonly reason?: string;
 }

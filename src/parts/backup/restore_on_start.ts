@@ -1,6 +1,7 @@
 /** Restores the backup when a node would otherwise create an empty database, for example after losing its volume. */
 import { existsSync } from "node:fs";
 import { basename } from "node:path";
+import type { NodeContext } from "../../node/context.ts";
 import { describeUnarchived } from "./restore/completeness.ts";
 import { latestBackup } from "./restore/latest_backup.ts";
 import { replayArchive } from "./restore/replay.ts";
@@ -15,13 +16,7 @@ import type { Runtime } from "../../core/runtime_interface.ts";
 import type { Store } from "../../core/store_interface.ts";
 import { retry, type RetryPolicy } from "../../core/retry.ts";
 import type { NodeOptions } from "../../node/options.ts";
-import {
-  createDataDirectory,
-  isEmptyFile,
-  type NodePlace,
-  removeDatabase,
-  tryLockNode,
-} from "../../state/data_directory.ts";
+import { createDataDirectory, isEmptyFile, removeDatabase, tryLockNode } from "../../state/data_directory.ts";
 import type { SiteDatabase } from "../../state/site_file.ts";
 import { resolveDatabasePaths } from "../../state/database_paths.ts";
 import { downloadBlocks } from "./restore/block_restore.ts";
@@ -40,12 +35,10 @@ const LOCK_TIMEOUT_MS = 500;
 const STORE_TIMEOUT_MS = 10_000;
 const RETRY_INTERVAL_MS = 1_000;
 
-interface RestoreContext extends Pick<NodeOptions, "connect" | "readOnly"> {
-  readonly place: NodePlace;
+interface RestoreContext
+  extends Pick<NodeOptions, "connect" | "readOnly">, Pick<NodeContext, "place" | "runtime" | "signal"> {
   readonly auxiliaries: readonly SiteDatabase[];
   readonly store: Store;
-  readonly runtime: Runtime;
-  readonly signal: AbortSignal;
 }
 
 /**

@@ -6,7 +6,6 @@
 import type { Delivery, LastAccepted } from "../../wire/acceptance.ts";
 import type { TableChanges } from "../../wire/change.ts";
 import { listOpenTickets } from "../../wire/lease_records.ts";
-import type { Database } from "../../core/database_interface.ts";
 import { ConflictRecorder } from "./conflict_recorder.ts";
 import { assertInvariant } from "../../core/errors.ts";
 import { type ControlEvent, decodeItems, type FrameItem } from "./control_messages.ts";
@@ -16,9 +15,15 @@ import type { ChangeOrigin, LeasePriority } from "./precedence.ts";
 import { RepairMessageHandler } from "./repair_messages.ts";
 import type { LocalEntries } from "./acknowledgements.ts";
 import { type ApplyLimits, IDLE_LIMITS } from "./throttle.ts";
-import { completesBatch, MessagePreparer, type PreparedFrame, type PreparedMessage } from "./prepare.ts";
+import {
+  completesBatch,
+  MessagePreparer,
+  type PreparedFrame,
+  type PreparedMessage,
+  type PreparerOptions,
+} from "./prepare.ts";
 import type { ShardQueues } from "./shard_queues.ts";
-import type { Clock, Random } from "../../core/runtime_interface.ts";
+import type { Clock } from "../../core/runtime_interface.ts";
 import type { ChangeFeedTable } from "../../sqlite/writer/change_feed_table.ts";
 import { transaction } from "../../sqlite/driver/connection.ts";
 import { listSkipped } from "../../sqlite/metadata/conflicts.ts";
@@ -36,19 +41,14 @@ import { LateChildren } from "./late_children.ts";
 import { OvertakenWrites } from "./overtaken_writes.ts";
 import { PendingUpdates } from "./pending_updates.ts";
 import { UncapturedWrites } from "./uncaptured_writes.ts";
-import { SumPayments } from "./sum_payments.ts";
+import { type PaymentContext, SumPayments } from "./sum_payments.ts";
 import { Sums } from "./sums.ts";
 import type { MigrationView } from "./migration_view.ts";
 
-export interface ApplierOptions {
-  readonly db: Database;
-  readonly nodeId: string;
+export interface ApplierOptions extends PreparerOptions, Pick<PaymentContext, "db" | "random" | "onOverflow"> {
   readonly nonce: string;
   readonly shards: number;
   readonly clock: Clock;
-  readonly random: Random;
-  /** A batch that would hold the write lock for longer is split into several transactions. Unlimited by default. */
-  readonly maxLockMs?: number | undefined;
   /** Computes the message digest that is stored with a cursor. */
   readonly digest: (data: Uint8Array) => string;
   readonly changeFeed: ChangeFeedTable;
@@ -58,11 +58,7 @@ export interface ApplierOptions {
   readonly restores: RestoreBarrierStore;
   /** Called after a commit that deleted entries of a table. `lowest` is its oldest remaining entry, if any. */
   readonly onAcknowledged: (table: string, lowest: number | undefined) => void;
-  /** Called periodically during long preparations, outside any transaction. */
-  readonly betweenSteps: () => void;
   readonly onNotApplied: NotAppliedListener;
-  /** Called if the total of a `--sum` column does not fit in 64 bits. */
-  readonly onOverflow: (table: string) => void;
   /** Called once for each table with sums in which a rollback has undone this node's changes, and with them its debts. */
   readonly onLostDebts?: (table: string) => void;
   /** Called after a commit that added entries. Undefined for a copy that only replays messages, which adds none. */

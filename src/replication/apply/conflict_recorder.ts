@@ -18,6 +18,7 @@ import {
 import {
   type Change,
   isIdenticalValue,
+  type MessageHeader,
   type Op,
   OP_DELETE,
   OP_INSERT,
@@ -29,7 +30,7 @@ import {
 import { FrameEncoder } from "../../wire/message_codec.ts";
 import { computeRowDigest } from "../../wire/row_digest.ts";
 import { hashKey } from "../../wire/row_key.ts";
-import { describeLoss, Losers, toLoggedRow } from "./losers.ts";
+import { describeLoss, Losers, type Loss, toLoggedRow } from "./losers.ts";
 import { type ColumnMapping, extractKey, type LocalTable } from "./table_mapping.ts";
 import { type ChangeSource, UNKNOWN_ORIGIN } from "./precedence.ts";
 import { isMirror } from "../../core/table_filter.ts";
@@ -47,11 +48,7 @@ const LOCAL_LOSER_SUFFIX = "d";
 const MAX_RECORDS_PER_MESSAGE = 100;
 const DEFAULT_FRAME_BYTES = 512 * 1024;
 
-interface MessageIdentity {
-  readonly origin: string;
-  readonly epoch: number;
-  readonly base: number;
-}
+type MessageIdentity = Pick<MessageHeader, "origin" | "epoch" | "base">;
 
 /** The local change that conflicts with a remote change. */
 export interface Rival {
@@ -72,13 +69,8 @@ export interface Rival {
 }
 
 /** The two rows of a conflict, in table column order. A row is undefined if it was deleted. */
-interface ConflictRows {
-  readonly id: string;
+interface ConflictRows extends Pick<Loss, "id" | "winner" | "loser" | "omitted"> {
   readonly source: ChangeSource;
-  readonly winner: readonly SqlValue[] | undefined;
-  readonly loser: readonly SqlValue[] | undefined;
-  /** The columns whose values the losing patch omitted. */
-  readonly omitted?: readonly number[] | undefined;
   /** True if the remote change won, which it can only do against an update. */
   readonly isLocalLoser?: boolean;
 }

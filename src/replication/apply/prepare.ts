@@ -56,6 +56,7 @@ interface PartialBatch {
 
 export interface PreparerOptions {
   readonly nodeId: string;
+  /** A batch that would hold the write lock for longer is split into several transactions. Unlimited by default. */
   readonly maxLockMs?: number | undefined;
   /** Called periodically during long preparations, outside any transaction. */
   readonly betweenSteps: () => void;

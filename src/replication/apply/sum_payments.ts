@@ -17,13 +17,14 @@ const MAX_PAUSE_MS = 2_000;
 const POLL_INTERVAL_MS = 100;
 const ACCOUNTS_PER_STEP = 200;
 
-interface PaymentContext {
+export interface PaymentContext {
   readonly db: Database;
   readonly sums: Sums;
   readonly mapping: TableMapping;
   readonly random: Random;
   /** Returns true if a table must not be written now. */
   readonly isHeld: (table: string) => boolean;
+  /** Called if the total of a `--sum` column does not fit in 64 bits. */
   readonly onOverflow: (table: string) => void;
 }
 

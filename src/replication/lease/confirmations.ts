@@ -3,17 +3,16 @@
  * scan found, and then an accepted message that was sent after the request. Messages are accepted in order and a
  * revocation closes the epoch, so that message proves both that the writes count and that the lease was still held.
  */
-import type { Database } from "../../core/database_interface.ts";
 import { assertInvariant } from "../../core/errors.ts";
 import type { Clock } from "../../core/runtime_interface.ts";
 import { OutcomeUnknownError } from "../../core/write_lease_interface.ts";
-import type { SchemaReplicator } from "../../schema/replicator.ts";
 import { readGaps } from "../../sqlite/metadata/capture_gaps.ts";
 import type { LastAccepted } from "../../wire/acceptance.ts";
-import type { LeaseCapture, LeaseEngine, LeaseMigrations } from "./context.ts";
+import type { Components } from "./components.ts";
+import type { LeaseCapture } from "./context.ts";
 import { RequestMigrations } from "./request_migrations.ts";
 import type { MessageNumber } from "../stream/publisher.ts";
-import { type ConfirmationRequest, isCommand, type NodeWriteLease, type Work } from "./write_lease.ts";
+import { type ConfirmationRequest, isCommand, type Work } from "./write_lease.ts";
 
 /** How long work waits for a migration that makes no progress, or that goes through the registry. */
 const MAX_MIGRATION_WAIT_MS = 60_000;
@@ -38,14 +37,9 @@ interface Pending {
   progress: Progress;
 }
 
-export interface ConfirmationOptions {
-  readonly db: Database;
+export interface ConfirmationOptions extends Pick<Components, "db" | "engine" | "schema" | "lease" | "migrations"> {
   readonly clock: Clock;
-  readonly engine: LeaseEngine;
-  readonly schema: SchemaReplicator;
   readonly capture: LeaseCapture;
-  readonly lease: NodeWriteLease;
-  readonly migrations: LeaseMigrations;
 }
 
 export class Confirmations {

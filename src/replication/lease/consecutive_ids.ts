@@ -1,20 +1,14 @@
 /** Lets the application assign consecutive IDs during this node's turn, and only then. See docs/internals/ids.md. */
-import type { Runtime } from "../../core/runtime_interface.ts";
 import { ReplacedError } from "../../sqlite/driver/connection.ts";
-import type { LeaseEngine, LeaseMigrations } from "./context.ts";
+import type { Components } from "./components.ts";
 import { LINGER_MS } from "./ticket.ts";
 import type { Turn } from "./turn.ts";
-import type { NodeWriteLease } from "./write_lease.ts";
 
 /** A transaction without the lease delays a release for at most this long. */
 const MAX_RELEASE_DELAY_MS = 1_000;
 
-export interface ConsecutiveIdsOptions {
-  readonly runtime: Pick<Runtime, "clock">;
+export interface ConsecutiveIdsOptions extends Pick<Components, "runtime" | "engine" | "lease" | "migrations"> {
   readonly stepErrors: { recordFailure(error: unknown, now: number): number };
-  readonly engine: LeaseEngine;
-  readonly lease: Pick<NodeWriteLease, "running">;
-  readonly migrations: LeaseMigrations;
 }
 
 export class ConsecutiveIds {

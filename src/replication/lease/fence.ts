@@ -2,26 +2,18 @@
  * Handles the revocation of this node's lease. From the commit that applies it until the ticket is settled, the node
  * publishes and applies nothing. Both facts are in the database, so a crash or a resync cannot skip the rewind.
  */
-import type { Database } from "../../core/database_interface.ts";
-import type { Condition, Problems } from "../../core/problems.ts";
+import type { Condition } from "../../core/problems.ts";
 import { transaction } from "../../sqlite/driver/connection.ts";
 import { schemaVersion } from "../../sqlite/catalog/introspect.ts";
 import { readGaps } from "../../sqlite/metadata/capture_gaps.ts";
 import { readSettledTicket, writeSettledTicket } from "../../sqlite/metadata/rewind_state.ts";
 import { listOpenTickets } from "../../wire/lease_records.ts";
-import type { LeaseEngine, LeaseMigrations } from "./context.ts";
-import type { CommitWindowRunner } from "../repair/context.ts";
-import type { NodeWriteLease } from "./write_lease.ts";
+import type { Components } from "./components.ts";
 
 const RECHECK_MS = 250;
 
-export interface FenceOptions {
-  readonly db: Database;
-  readonly problems: Problems;
-  readonly lease: NodeWriteLease;
-  readonly engine: LeaseEngine;
-  readonly migrations: LeaseMigrations;
-  readonly inCommitWindow: CommitWindowRunner;
+export interface FenceOptions
+  extends Pick<Components, "db" | "problems" | "lease" | "engine" | "migrations" | "inCommitWindow"> {
   /** Starts the rewind, which ends this session. Returns the reason if it cannot start. */
   readonly rewind: () => string | undefined;
 }

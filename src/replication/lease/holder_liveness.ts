@@ -2,21 +2,15 @@
 import { OutcomeUnknownError } from "../../core/write_lease_interface.ts";
 import type { Delivery } from "../../wire/acceptance.ts";
 import type { OpenTicket } from "../../wire/lease_records.ts";
-import type { LeaseEngine, LeaseLink } from "./context.ts";
+import type { Components } from "./components.ts";
 import { EXCLUSIVE_TIMEOUT_MS, Heartbeat, HolderWatch, type LivenessOptions } from "./liveness.ts";
 import { MachineWatch } from "./machine_watch.ts";
 import { OwnMessages } from "./own_messages.ts";
-import type { NodeWriteLease } from "./write_lease.ts";
 
 /** After refusing work because of an exclusive holder, the node checks for this long whether that holder is alive. */
 const STANDBY_WATCH_MS = 30_000;
 
-export interface HolderLivenessOptions extends LivenessOptions {
-  readonly lease: NodeWriteLease;
-  readonly engine: LeaseEngine;
-  readonly link: LeaseLink;
-  readonly nonce: string;
-}
+export type HolderLivenessOptions = LivenessOptions & Pick<Components, "lease" | "engine" | "link" | "nonce">;
 
 export class HolderLiveness {
   private heartbeat: Heartbeat | undefined;

@@ -2,11 +2,10 @@
  * Keeps work running until the write transaction that was open at its end is over, because some frameworks commit after
  * they have responded. Confirmations, releases, the hold limit and the rewind then all cover that transaction.
  */
-import type { Database } from "../../core/database_interface.ts";
-import type { OpenTransactions, Runtime } from "../../core/runtime_interface.ts";
+import type { OpenTransactions } from "../../core/runtime_interface.ts";
 import { canTakeWriteLock } from "../../sqlite/driver/connection.ts";
-import type { LeaseEngine } from "./context.ts";
-import type { NodeWriteLease, Work } from "./write_lease.ts";
+import type { Components } from "./components.ts";
+import type { Work } from "./write_lease.ts";
 
 /** A rollback causes no file event, so the lock is polled, at intervals that grow with the time already waited. */
 const MIN_POLL_MS = 1;
@@ -18,12 +17,7 @@ const POLL_BACKOFF_RATIO = 0.1;
  */
 const VERSIONS_TO_PROVE_COMMIT = 3;
 
-export interface LateCommitOptions {
-  readonly db: Database;
-  readonly runtime: Pick<Runtime, "openTransactions">;
-  readonly lease: NodeWriteLease;
-  readonly engine: LeaseEngine;
-}
+export type LateCommitOptions = Pick<Components, "db" | "runtime" | "lease" | "engine">;
 
 export class LateCommits {
   private readonly transactions: OpenTransactions | undefined;

@@ -1,10 +1,7 @@
 /** Finds the reason why this node cannot use the write lease now, and fails the waiters that should not wait for it. */
-import type { Runtime } from "../../core/runtime_interface.ts";
 import { LeaseUnavailableError, type UnavailableReason } from "../../core/write_lease_interface.ts";
-import type { SchemaReplicator } from "../../schema/replicator.ts";
-import type { LeaseEngine, LeaseLink, LeaseMigrations } from "./context.ts";
+import type { Components } from "./components.ts";
 import type { Obstacle } from "./obstacle.ts";
-import type { NodeWriteLease } from "./write_lease.ts";
 
 /** Waiters outlast an obstacle for this long, which covers a reconnection or a small rewind. */
 const GRACE_MS = 5_000;
@@ -27,18 +24,12 @@ export interface ProtocolState {
   readonly isGrantQueued: boolean;
 }
 
-export interface ObstacleOptions {
-  readonly runtime: Pick<Runtime, "clock" | "log">;
-  readonly lease: NodeWriteLease;
-  readonly engine: LeaseEngine;
-  readonly schema: SchemaReplicator;
-  readonly link: LeaseLink;
-  readonly migrations: LeaseMigrations;
+export interface ObstacleOptions
+  extends Pick<Components, "runtime" | "lease" | "engine" | "schema" | "link" | "migrations" | "wake"> {
   readonly shards: number;
   readonly isReadOnly: boolean;
   /** Returns the nodes that cannot read lease records, or undefined if the broker is not connected yet. */
   readonly listOldNodes: () => Promise<readonly string[] | undefined>;
-  readonly wake: () => void;
 }
 
 const unsupported = (cause: string, graceMs = 0): Obstacle => ({

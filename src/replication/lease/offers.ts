@@ -5,10 +5,10 @@
 import type { Runtime } from "../../core/runtime_interface.ts";
 import { LeaseUnavailableError, OutcomeUnknownError } from "../../core/write_lease_interface.ts";
 import type { OpenTicket } from "../../wire/lease_records.ts";
-import type { LeaseLink } from "./context.ts";
+import type { Components } from "./components.ts";
 import type { Announcement } from "./mailboxes.ts";
 import { FAULT_CHECK_MS, type WriteFault } from "./write_faults.ts";
-import type { NodeWriteLease, Waiter } from "./write_lease.ts";
+import type { Waiter } from "./write_lease.ts";
 
 const ANNOUNCE_INTERVAL_MS = 300;
 /** If the holder's round trip to the stream is longer, another node completes a short write sooner by taking a turn. */
@@ -27,10 +27,8 @@ const LOCKED_WORKERS_MS = 20_000;
 const EXCLUSIVE_FAULT_MS = 5_000;
 const MISSING_WORKER_MS = 30_000;
 
-export interface OfferOptions {
+export interface OfferOptions extends Pick<Components, "lease" | "link"> {
   readonly runtime: Pick<Runtime, "log">;
-  readonly lease: NodeWriteLease;
-  readonly link: LeaseLink;
   readonly engine: { readonly nodeId: string };
 }
 

@@ -1,22 +1,18 @@
 /** Decides when a node starts to save undo records, and deletes those that no acknowledgement will. */
-import type { Database } from "../../core/database_interface.ts";
 import { schemaVersion } from "../../sqlite/catalog/introspect.ts";
 import { listUndoTables } from "../../sqlite/changelog/undo_log.ts";
 import { sqliteProblem, transaction } from "../../sqlite/driver/connection.ts";
 import { endUndoPause, readUndoPause } from "../../sqlite/install/undo_install.ts";
 import { hasWorkAfter, isLeaseInUse } from "../../wire/lease_records.ts";
-import type { CommitWindowRunner } from "../repair/context.ts";
-import type { LeaseEngine, LeaseLink } from "./context.ts";
+import type { Components } from "./components.ts";
+import type { LeaseEngine } from "./context.ts";
 
 const PRUNE_INTERVAL_MS = 10_000;
 const PRUNE_RETRY_MS = 250;
 const PAUSE_POLL_MS = 1_000;
 
-export interface UndoMaintenanceOptions {
-  readonly db: Database;
+export interface UndoMaintenanceOptions extends Pick<Components, "db" | "link" | "inCommitWindow"> {
   readonly engine: LeaseEngine & { readonly isReadOnly: boolean };
-  readonly link: LeaseLink;
-  readonly inCommitWindow: CommitWindowRunner;
 }
 
 export class UndoMaintenance {

@@ -1,6 +1,4 @@
 /** Starts a pending migration when the application records one, before the rows that it has written are published. */
-import type { Database } from "../../core/database_interface.ts";
-import type { Runtime } from "../../core/runtime_interface.ts";
 import { readLocalSchema } from "../../schema/admin.ts";
 import {
   logAutomaticSchema,
@@ -10,19 +8,16 @@ import {
   writeSchemaSetting,
 } from "../../schema/cluster_schema.ts";
 import { hasSameHistory } from "../../schema/reconcile.ts";
-import type { SchemaReplicator } from "../../schema/replicator.ts";
 import { HistoryWatch } from "../../sqlite/ddl/history_watch.ts";
 import { hasMigrationTool } from "../../sqlite/ddl/migration_tables.ts";
 import { transaction } from "../../sqlite/driver/connection.ts";
 import { readPendingMigration, updatePendingMigration } from "../../sqlite/metadata/pending_migration.ts";
 import type { ReaderGate } from "../capture/reader_gate.ts";
+import type { Components } from "../lease/components.ts";
 import type { LeaseEngine } from "../lease/context.ts";
 
-export interface HistoryCheckOptions {
-  readonly db: Database;
-  readonly runtime: Pick<Runtime, "log">;
+export interface HistoryCheckOptions extends Pick<Components, "db" | "runtime" | "schema"> {
   readonly engine: LeaseEngine & { readonly isReadOnly: boolean; checkTracking(): void };
-  readonly schema: SchemaReplicator;
   readonly readerGate: ReaderGate;
   readonly capture: { readonly scans: number };
 }

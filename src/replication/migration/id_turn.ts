@@ -2,22 +2,16 @@
  * Publishes generated IDs from outside this node's partition as a migration is published: under a ticket, between the
  * records `migrate` and `migrated`. No other node's rows are in flight then. See docs/internals/ids.md#ordering.
  */
-import type { Runtime } from "../../core/runtime_interface.ts";
 import { holdsLeaseForWork, listOpenTickets } from "../../wire/lease_records.ts";
-import type { LeaseEngine } from "../lease/context.ts";
-import type { NodeWriteLease } from "../lease/write_lease.ts";
+import type { Components } from "../lease/components.ts";
 import type { MessageNumber } from "../stream/publisher.ts";
 
 /** A turn closes the other nodes' epochs. They need this time between two turns to open new ones and to publish. */
 const PAUSE_MS = 1_000;
 
-export interface IdTurnOptions {
-  readonly engine: LeaseEngine;
-  readonly runtime: Pick<Runtime, "clock">;
-  readonly lease: Pick<NodeWriteLease, "site">;
+export interface IdTurnOptions extends Pick<Components, "engine" | "runtime" | "lease" | "wake"> {
   /** See `MigrationsOptions`. */
   readonly maySendImages: () => boolean | undefined;
-  readonly wake: () => void;
 }
 
 interface Announcement extends MessageNumber {

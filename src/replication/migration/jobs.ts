@@ -1,10 +1,9 @@
 /** Runs one migration job at a time, retries failures, and makes the engine read the database again afterwards. */
 import { errorMessage } from "../../core/errors.ts";
-import type { Condition, Problems } from "../../core/problems.ts";
-import type { Runtime } from "../../core/runtime_interface.ts";
+import type { Condition } from "../../core/problems.ts";
 import { BUSY_TIMEOUT_MS, sqliteProblem } from "../../sqlite/driver/connection.ts";
 import type { ReaderGate } from "../capture/reader_gate.ts";
-import type { LeaseEngine } from "../lease/context.ts";
+import type { Components } from "../lease/components.ts";
 import type { JobSettings } from "./job_context.ts";
 import { type JobInput, type JobName, type JobResult, needsThread, runJob, runJobInThread } from "./job_thread.ts";
 
@@ -16,15 +15,11 @@ const MAX_INLINE_TABLES = 20;
 /** These publish the node's own migration. The other jobs can write for too long to keep readers waiting. */
 const GATED_JOBS: readonly JobName[] = ["exportMigration", "acknowledgeMigration"];
 
-export interface MigrationJobsOptions {
+export interface MigrationJobsOptions extends Pick<Components, "runtime" | "problems" | "engine" | "wake"> {
   readonly settings: JobSettings;
-  readonly runtime: Pick<Runtime, "clock" | "log" | "wrapConnection">;
-  readonly problems: Problems;
   readonly readerGate: ReaderGate;
-  readonly engine: Pick<LeaseEngine, "installed">;
   /** Discards what the engine has cached about the schema and the change logs. Throws if the database is locked. */
   readonly reload: () => void;
-  readonly wake: () => void;
 }
 
 export class MigrationJobs {

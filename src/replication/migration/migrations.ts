@@ -2,12 +2,9 @@
  * Decides whether a local change is published as an image, and when. The replication loop and the lease protocol consult
  * this class. See docs/internals/migrations.md.
  */
-import type { Database } from "../../core/database_interface.ts";
-import type { Runtime } from "../../core/runtime_interface.ts";
 import { hasUnmergedObjects, readLocalSchema } from "../../schema/admin.ts";
 import { readAppliedSchema } from "../../schema/cluster_schema.ts";
 import { findRetainedTables, hasSameHistory, omitTables } from "../../schema/reconcile.ts";
-import type { SchemaReplicator } from "../../schema/replicator.ts";
 import { readMetadata } from "../../sqlite/catalog/internal_tables.ts";
 import { schemaVersion } from "../../sqlite/catalog/introspect.ts";
 import type { SchemaState } from "../../sqlite/ddl/three_way_merge.ts";
@@ -23,10 +20,10 @@ import {
 import type { NodeStatus } from "../../state/status.ts";
 import { commitsMigration } from "../../wire/image_codec.ts";
 import { findMigratingNode } from "../../wire/lease_records.ts";
+import type { Components } from "../lease/components.ts";
 import { IdTurn } from "./id_turn.ts";
 import { Renumbering } from "./renumbering.ts";
-import type { LeaseCapture, LeaseLink, LeaseMigrations, MigrationTurn } from "../lease/context.ts";
-import type { NodeWriteLease } from "../lease/write_lease.ts";
+import type { LeaseCapture, LeaseMigrations, MigrationTurn } from "../lease/context.ts";
 import {
   type Activity,
   allows,
@@ -34,7 +31,6 @@ import {
   type MigrationState,
   type StreamPhase,
 } from "../lease/migration_state.ts";
-import type { CommitWindowRunner } from "../repair/context.ts";
 import { HistoryCheck, type HistoryCheckOptions } from "./history_check.ts";
 import { needsThread } from "./job_thread.ts";
 import { MigrationJobs, type MigrationJobsOptions } from "./jobs.ts";
@@ -55,20 +51,15 @@ const MAX_QUIET_WAIT_MS = 60_000;
 const MAX_IDLE_MS = 20_000;
 const MAX_WRITING_MS = 600_000;
 
-export interface MigrationsOptions extends Omit<MigrationJobsOptions, "runtime">, Pick<ReceiverOptions, "resync"> {
-  readonly db: Database;
-  readonly runtime: Runtime;
+export interface MigrationsOptions
+  extends MigrationJobsOptions, Omit<ReceiverOptions, "jobs">, Pick<Components, "inCommitWindow"> {
   readonly engine: HistoryCheckOptions["engine"] & { readonly tracksMigrations: boolean };
-  readonly schema: SchemaReplicator;
-  readonly link: LeaseLink;
   readonly capture: LeaseCapture & {
     readonly isHoldingForMigration: boolean;
     readonly isScanned: boolean;
     readonly isInstallPostponed: boolean;
   };
-  readonly lease: NodeWriteLease;
   readonly commits: { readonly lastAppCommitAt: number };
-  readonly inCommitWindow: CommitWindowRunner;
   /** Returns whether every node reads images, or undefined while that is being checked. */
   readonly maySendImages: () => boolean | undefined;
 }

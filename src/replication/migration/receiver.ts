@@ -1,15 +1,12 @@
 /** Stores the chunks of an image as they arrive, and lets apply pass its commit once the migration has taken effect. */
 import { readFreeBytes } from "../../runtime/free_space.ts";
-import type { Database } from "../../core/database_interface.ts";
 import { formatBytes } from "../../core/format.ts";
-import type { Condition, Problems } from "../../core/problems.ts";
-import type { Runtime } from "../../core/runtime_interface.ts";
-import type { SchemaReplicator } from "../../schema/replicator.ts";
+import type { Condition } from "../../core/problems.ts";
 import { readMetadata } from "../../sqlite/catalog/internal_tables.ts";
 import { APPLIED_IMAGE_KEY, readPendingMigration } from "../../sqlite/metadata/pending_migration.ts";
 import type { Delivery } from "../../wire/acceptance.ts";
 import { commitsMigration, decodeChunk, type ImageChunk, type ImageHeader } from "../../wire/image_codec.ts";
-import type { LeaseEngine, LeaseLink } from "../lease/context.ts";
+import type { Components } from "../lease/components.ts";
 import { findLaterChanges } from "../stream/read_ahead.ts";
 import type { JobSettings } from "./job_context.ts";
 import type { MigrationJobs } from "./jobs.ts";
@@ -21,16 +18,9 @@ const COPIES_ON_DISK = 3;
 /** Each check of a blocked node reads its whole schema. */
 const RESYNC_CHECK_MS = 1_000;
 
-export interface ReceiverOptions {
-  readonly db: Database;
+export interface ReceiverOptions
+  extends Pick<Components, "db" | "runtime" | "problems" | "engine" | "link" | "lease" | "schema" | "wake"> {
   readonly settings: JobSettings;
-  readonly runtime: Pick<Runtime, "clock" | "log">;
-  readonly problems: Problems;
-  readonly engine: LeaseEngine;
-  readonly link: LeaseLink;
-  readonly lease: { readonly mayHaveUnconfirmed: boolean | undefined };
-  readonly wake: () => void;
-  readonly schema: SchemaReplicator;
   readonly jobs: MigrationJobs;
   /** Requests a resync. Returns the reason if that is not possible yet. */
   readonly resync: (reason: string) => string | undefined;

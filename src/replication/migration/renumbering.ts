@@ -1,20 +1,15 @@
 /** Starts the job that moves pending inserts when apply has met their IDs. See docs/internals/ids.md#renumbering. */
-import type { Database } from "../../core/database_interface.ts";
 import type { Delivery } from "../../wire/acceptance.ts";
 import { concatBytes } from "../../wire/bytes.ts";
 import { unmarkStamp } from "../../wire/id_origin.ts";
 import { readFrameSeqs } from "../../wire/message_codec.ts";
 import type { CollisionHandler } from "../apply/id_collisions.ts";
-import type { LeaseEngine, LeaseLink } from "../lease/context.ts";
+import type { Components } from "../lease/components.ts";
 import type { MigrationJobs } from "./jobs.ts";
 
-export interface RenumberingOptions {
-  readonly db: Database;
-  readonly engine: LeaseEngine;
-  readonly link: LeaseLink;
+export interface RenumberingOptions extends Pick<Components, "db" | "engine" | "link" | "wake"> {
   readonly jobs: MigrationJobs;
   readonly isAllowed: () => boolean;
-  readonly wake: () => void;
 }
 
 export class Renumbering implements CollisionHandler {

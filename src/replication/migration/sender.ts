@@ -1,14 +1,11 @@
 /** Publishes this node's pending migration during its turn: the announcement, the image's chunks and the commit. */
-import type { Database } from "../../core/database_interface.ts";
-import type { Runtime } from "../../core/runtime_interface.ts";
 import { transaction } from "../../sqlite/driver/connection.ts";
 import { type ExportedState, updatePendingMigration } from "../../sqlite/metadata/pending_migration.ts";
 import type { MessageKind } from "../../wire/change.ts";
 import { encodeChunk, type ImageHeader, MAX_CHUNK_HEADER_BYTES } from "../../wire/image_codec.ts";
 import type { LeaseRecord } from "../../wire/lease_records.ts";
 import { MAX_HEADER_BYTES } from "../../wire/message_codec.ts";
-import type { LeaseEngine } from "../lease/context.ts";
-import type { NodeWriteLease } from "../lease/write_lease.ts";
+import type { Components } from "../lease/components.ts";
 import type { MessageNumber } from "../stream/publisher.ts";
 import type { JobSettings } from "./job_context.ts";
 import type { MigrationJobs } from "./jobs.ts";
@@ -19,15 +16,10 @@ import type { BatchGate } from "../lease/site_link.ts";
 /** Random IDs of this size fit in a varint. */
 const ID_BYTES = 6;
 
-export interface SenderOptions {
-  readonly db: Database;
+export interface SenderOptions extends Pick<Components, "db" | "runtime" | "engine" | "lease" | "wake"> {
   readonly settings: JobSettings;
-  readonly runtime: Pick<Runtime, "clock" | "log" | "random">;
-  readonly engine: LeaseEngine;
-  readonly lease: Pick<NodeWriteLease, "site">;
   readonly jobs: MigrationJobs;
   readonly receiver: MigrationReceiver;
-  readonly wake: () => void;
 }
 
 interface Outgoing {

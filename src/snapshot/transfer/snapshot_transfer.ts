@@ -24,7 +24,7 @@ import { createSnapshot } from "../create.ts";
 import { readManifests, removeSnapshot } from "../manifest.ts";
 import { findCachedSnapshot, RETAINED_SNAPSHOTS } from "../broker_cache.ts";
 import { FilesystemStore } from "../filesystem_store.ts";
-import { locateStagedSnapshots } from "./staged_snapshots.ts";
+import { locateStagedSnapshots, type StagingContext } from "./staged_snapshots.ts";
 import { withBrokerRetries } from "./retrying_store.ts";
 
 const KEY = jsonKey<TransferRequest | undefined>("handover", undefined);
@@ -72,10 +72,7 @@ interface TransferRequest {
   readonly refusal?: string;
 }
 
-export interface DonorContext {
-  readonly dbPath: string;
-  readonly runtime: Runtime;
-  readonly signal: AbortSignal;
+export interface DonorContext extends Pick<StagingContext, "dbPath" | "runtime" | "signal"> {
   status(): Pick<NodeStatus, "id" | "connected" | "shards" | "parked" | "migration">;
   /** Returns true on a read-only replica that needs a resync itself. */
   needsResync?(): boolean;

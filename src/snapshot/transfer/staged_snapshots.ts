@@ -48,7 +48,7 @@ export async function receiveStaged<T>(
   return result;
 }
 
-interface StagingContext {
+export interface StagingContext {
   readonly dbPath: string;
   readonly runtime: Runtime;
   readonly signal: AbortSignal;

@@ -6,7 +6,6 @@ import { runTask, type TaskProblem, type WakeSource } from "../../../core/task_r
 import type { Broker } from "../../../core/broker_interface.ts";
 import { readDatabaseClusterId } from "../../../cluster/membership.ts";
 import type { Condition, Problems } from "../../../core/problems.ts";
-import type { Runtime } from "../../../core/runtime_interface.ts";
 import { getReachedSequence, type NodeStatus } from "../../../state/status.ts";
 import type { Store } from "../../../core/store_interface.ts";
 import { supportsKeys } from "../../../core/registry_client.ts";
@@ -14,7 +13,7 @@ import { type Claim, TaskLease } from "../../../core/task_lease.ts";
 import { BackupProblem } from "../snapshot/backup_problem.ts";
 import { type ArchivedStream, markBrokerErrors } from "./archived_stream.ts";
 import { Archive, isDamaged, type SegmentChain } from "./archive.ts";
-import { requestSnapshot } from "../../../snapshot/scheduler.ts";
+import { requestSnapshot, type SnapshotContext } from "../../../snapshot/scheduler.ts";
 import {
   hasSnapshot,
   listManifestNames,
@@ -69,11 +68,7 @@ const WATERMARK_INTERVAL_MS = 60_000;
 /** A larger difference between the clocks of a node and the broker is treated as a clock error. */
 const MAX_SKEW_MS = 60_000;
 
-interface ArchiverContext {
-  readonly dbPath: string;
-  readonly runtime: Runtime;
-  readonly problems: Problems;
-  readonly signal: AbortSignal;
+interface ArchiverContext extends Pick<SnapshotContext, "dbPath" | "runtime" | "problems" | "signal"> {
   /** Returns when a graceful shutdown began, if it has. The archiver then stores messages without any delay. */
   stoppingSince?(): number | undefined;
   /** Wakes the archiver when a cursor may have advanced. */

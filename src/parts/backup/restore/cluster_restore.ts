@@ -23,6 +23,7 @@ import {
   needsSchemaRestore,
   restoreSchema,
   type SchemaChange,
+  type SchemaRestoreOptions,
 } from "./schema_restore.ts";
 import { type TouchedRow, TouchedRows } from "./touched_rows.ts";
 import { ChangeFeedTable } from "../../../sqlite/writer/change_feed_table.ts";
@@ -55,16 +56,8 @@ const WRITE_BATCH_ROWS = 128;
 /** How often a restore starts again with a new schema version. */
 const MAX_SCHEMA_CHANGES = 3;
 
-export interface ClusterRestoreOptions {
-  /** A random ID for this restore. */
-  readonly id: string;
-  /** A connection to the running node's database, separate from the node's own connection. */
-  readonly db: Database;
-  /** The database at the recovery point, including Marmot's internal tables. */
-  readonly past: Database;
+export interface ClusterRestoreOptions extends SchemaRestoreOptions {
   readonly streams: readonly ChangeStream[];
-  /** The tables to restore. If empty, all replicated tables are restored. */
-  readonly only: readonly string[];
   /** Lets a restore of selected tables change their definitions. */
   readonly force?: boolean;
   /** Confirms the writes so far. Given if the restore holds the write lease and may publish a migration. */

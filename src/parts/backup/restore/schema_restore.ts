@@ -25,9 +25,13 @@ import { RestoreBarrierStore } from "../../../sqlite/metadata/restore_barriers.t
 import { ChangeFeedTable } from "../../../sqlite/writer/change_feed_table.ts";
 
 export interface SchemaRestoreOptions {
+  /** A random ID for this restore. */
   readonly id: string;
+  /** A connection to the running node's database, separate from the node's own connection. */
   readonly db: Database;
+  /** The database at the recovery point, including Marmot's internal tables. */
   readonly past: Database;
+  /** The tables to restore. If empty, all replicated tables are restored. */
   readonly only: readonly string[];
 }
 

@@ -1,4 +1,5 @@
 /** Finds the blocks that a snapshot or an archive segment of the files' database needs, and stores them before it. */
+import type { SnapshotContext } from "../../../snapshot/scheduler.ts";
 import { BlockFetcher } from "../../uploads/block_fetcher.ts";
 import type { Broker } from "../../../core/broker_interface.ts";
 import { ProgressReporter } from "../../../core/progress.ts";
@@ -19,11 +20,7 @@ const MISSING_TIMEOUT_MS = 60_000;
 const SCAN_POLL_INTERVAL_MS = 50;
 const MISSING_WARNING = "the backup lacks the content of some uploads, because no running node has it";
 
-interface BlockContext {
-  readonly dbPath: string;
-  readonly runtime: Runtime;
-  readonly signal: AbortSignal;
-}
+type BlockContext = Pick<SnapshotContext, "dbPath" | "runtime" | "signal">;
 
 /** What has been read of an origin's current batch. */
 interface OpenBatch {

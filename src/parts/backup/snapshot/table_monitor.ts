@@ -2,10 +2,9 @@
 import { sleepUnlessAborted } from "../../../core/async.ts";
 import { Notifier, runTask, type WakeSource } from "../../../core/task_runner.ts";
 import { readDatabaseClusterId } from "../../../cluster/membership.ts";
-import type { Problems } from "../../../core/problems.ts";
-import type { Runtime } from "../../../core/runtime_interface.ts";
 import type { Store } from "../../../core/store_interface.ts";
 import { isUncapturedHistoryTable } from "../../../core/table_filter.ts";
+import type { SnapshotContext } from "../../../snapshot/scheduler.ts";
 import { BackupProblem } from "./backup_problem.ts";
 import { listManifestNames, type Manifest, readManifests } from "../../../snapshot/manifest.ts";
 import { compareWithSnapshot, type TableReport, TableReports } from "./table_reports.ts";
@@ -27,11 +26,7 @@ const IDLE_LIST_INTERVAL_MS = 3_600_000;
 const QUIET_MS = 2_000;
 const MAX_DEBOUNCE_MS = 30_000;
 
-export interface MonitorContext {
-  readonly dbPath: string;
-  readonly runtime: Pick<Runtime, "clock" | "log">;
-  readonly problems: Problems;
-  readonly signal: AbortSignal;
+export interface MonitorContext extends Pick<SnapshotContext, "dbPath" | "runtime" | "problems" | "signal"> {
   status(): { readonly id: string };
   /** Returns when a graceful shutdown began, if it has. */
   stoppingSince?(): number | undefined;
