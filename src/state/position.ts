@@ -5,24 +5,21 @@
 import type { Database } from "../core/database_interface.ts";
 import { EXIT, MarmotError } from "../core/errors.ts";
 import { formatPosition, matchPosition, type Position } from "../core/position.ts";
-
 import { isPartlyInstalled, isSchemaInstalled } from "../sqlite/install/installed_state.ts";
 import { isPublishingMigration, listUnrepairedTables } from "../sqlite/metadata/pending_migration.ts";
 import { waitForCommit } from "./commit_request.ts";
 import { findDatabase, isRunning, toCommandError } from "./data_directory.ts";
 import type { Clock, Log } from "../core/runtime_interface.ts";
 import { countTablesStillPending, type PendingMarks, readPendingMarks } from "../sqlite/changelog/change_log.ts";
-import { openDatabase, sqliteProblem } from "../sqlite/driver/connection.ts";
+import { openDatabase, sqliteProblem, transaction } from "../sqlite/driver/connection.ts";
 import { readPartiallyAppliedShards, readPositions } from "../sqlite/metadata/cursors.ts";
 import { hasInternalTables, readMetadata } from "../sqlite/catalog/internal_tables.ts";
 import { isReadOnlyReplica } from "../sqlite/changelog/read_only_triggers.ts";
 import { hasMigrationTool } from "../sqlite/ddl/migration_tables.ts";
 import { SCHEMA_SETTING_METADATA_KEY } from "../sqlite/metadata/restored_settings.ts";
 import { readParkedTables } from "../sqlite/metadata/parked_changes.ts";
-
 import { findUncapturedRows, type UncapturedRows } from "../sqlite/mirror/install_mirrors.ts";
 import { describeStartup, readStartupStep, waitForStartup } from "./startup.ts";
-import { transaction } from "../sqlite/driver/connection.ts";
 import { countDebts } from "../sqlite/changelog/sum_debts.ts";
 
 export { formatPosition, type Position };

@@ -13,6 +13,9 @@ export class SqlText {
 /** An exact SQLite value: INTEGER is bigint, REAL is number, TEXT is SqlText and BLOB is Uint8Array. */
 export type SqlValue = null | bigint | number | SqlText | Uint8Array;
 
+export type Values = readonly SqlValue[];
+export type Key = readonly SqlValue[];
+
 /** Copies a value. Decoded text and blobs are views that keep their whole frame in memory; a copy does not. */
 export function copyValue(value: SqlValue): SqlValue {
   if (value instanceof SqlText) return new SqlText(value.bytes.slice());

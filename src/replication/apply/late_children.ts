@@ -9,18 +9,16 @@ import type { Table } from "../../sqlite/catalog/introspect.ts";
 import { logName, valueColumn } from "../../sqlite/changelog/triggers.ts";
 import { fold } from "../../sqlite/driver/quote.ts";
 import { DELETE_ACTIONS_KEY, type DeletedParent, DeletedParents } from "../../sqlite/metadata/deleted_parents.ts";
-import { type Change, OP_DELETE, OP_INSERT, OP_UPDATE, type SqlValue } from "../../wire/change.ts";
+import { type Change, OP_DELETE, OP_INSERT, OP_UPDATE, type SqlValue, type Values } from "../../wire/change.ts";
 import type { ChangeOrigin } from "./precedence.ts";
 import { extractKey, type LocalTable, type TableMapping, type WriteTarget } from "./table_mapping.ts";
 import type { ApplyTransaction } from "./transaction.ts";
 
 const MAX_EARLIER_CHILDREN = 100;
 
-type Row = readonly SqlValue[];
-
 interface LateChild {
   readonly name: string;
-  readonly parentKey: Row;
+  readonly parentKey: Values;
   /** True for an older row that has only moved to the parent. It is reported, and never changed. */
   readonly hasMoved?: boolean;
 }
@@ -84,11 +82,11 @@ export class LateChildren {
     changes: readonly Change[],
     { local, mapping }: WriteTarget,
     { kind }: ChangeOrigin,
-  ): Row[] {
+  ): Values[] {
     const hasSaved = this.deletedParents.listNames(1).length > 0;
     const isPending = ({ parent, child }: Link) => parent === local.table && this.resolve(child)?.log.lowest();
     if (!hasSaved && !(changes.some(({ op }) => op === OP_DELETE) && this.links.some(isPending))) return [];
-    const [deleted, vacated] = [new Map<string, Row>(), new Set<string>()];
+    const [deleted, vacated] = [new Map<string, Values>(), new Set<string>()];
     const forget = (name: string) => {
       deleted.delete(name);
       if (hasSaved) this.deletedParents.delete(name);
@@ -113,11 +111,11 @@ export class LateChildren {
   }
 
   /** Returns the rows to which a pending entry has given one of these parents. */
-  private findPending(tx: ApplyTransaction, link: Link, parentKeys: readonly Row[]): LateChild[] {
+  private findPending(tx: ApplyTransaction, link: Link, parentKeys: readonly Values[]): LateChild[] {
     const [{ child, parent, columns }, local] = [link, this.resolve(link.child)];
     const pending = local && tx.getPendingRows(local);
     if (pending === undefined) return [];
-    const nameParent = (row: Row) => nameRow(parent, columns.map((column) => row[column]!));
+    const nameParent = (row: Values) => nameRow(parent, columns.map((column) => row[column]!));
     // Without an index, the log is much faster to scan than the table.
     const source = link.isIndexed
       ? child
@@ -173,7 +171,7 @@ export class LateChildren {
     }
   }
 
-  listChildren(table: Table, parentKeys: readonly Row[]): (LateChild & { link: Link; key: Row })[] {
+  listChildren(table: Table, parentKeys: readonly Values[]): (LateChild & { link: Link; key: Values })[] {
     return this.links.filter(({ parent }) => parent === table).flatMap((link) =>
       findChildren(this.db, link, parentKeys).map(({ key, values }) => ({
         link,

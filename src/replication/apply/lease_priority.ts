@@ -7,7 +7,15 @@
  */
 import type { ClassifiedEntry } from "../../sqlite/changelog/change_log.ts";
 import { BusyError } from "../../sqlite/driver/connection.ts";
-import { type Change, isIdenticalValue, OP_DELETE, OP_INSERT, OP_UPDATE, type SqlValue } from "../../wire/change.ts";
+import {
+  type Change,
+  isIdenticalValue,
+  OP_DELETE,
+  OP_INSERT,
+  OP_UPDATE,
+  type SqlValue,
+  type Values,
+} from "../../wire/change.ts";
 import { isCounted } from "../../wire/counted_rows.ts";
 import { ASSIGN, KEEP } from "../../wire/patch.ts";
 import type { PendingRows } from "./pending_rows.ts";
@@ -16,8 +24,6 @@ import type { ExaminedChange } from "./row_lookup.ts";
 import { type RowWrite, type RowWrites, toRow } from "./row_writes.ts";
 import { type ColumnMapping, extractKey, listCarried, type LocalTable } from "./table_mapping.ts";
 import type { ApplyTransaction } from "./transaction.ts";
-
-type Values = readonly SqlValue[];
 
 export interface YieldContext {
   readonly tx: ApplyTransaction;

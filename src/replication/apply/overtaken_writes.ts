@@ -8,15 +8,13 @@ import { fold } from "../../sqlite/driver/quote.ts";
 import { deleteOvertakenRows, saveOvertakenRow } from "../../sqlite/metadata/overtaken_rows.ts";
 import { rejectRowErrors } from "../../sqlite/writer/row_rejection.ts";
 import type { Delivery } from "../../wire/acceptance.ts";
-import { type Change, type Op, OP_DELETE, type SqlValue, type TableChanges } from "../../wire/change.ts";
+import { type Change, type Op, OP_DELETE, type TableChanges, type Values } from "../../wire/change.ts";
 import { hashKey, serializeKey } from "../../wire/row_key.ts";
 import { classifyConflict, matchesRow } from "./conflict_recorder.ts";
 import { describeLoss } from "./losers.ts";
 import type { ChangeSource } from "./precedence.ts";
 import { toRow } from "./row_writes.ts";
 import { extractKey, type TableMapping, type WriteTarget } from "./table_mapping.ts";
-
-type Row = readonly SqlValue[];
 
 /** As many as the conflict log keeps by default. */
 const MAX_TRACKED_ROWS = 10_000;
@@ -75,6 +73,6 @@ export class OvertakenWrites {
   }
 }
 
-function nameRow(table: Table, key: Row): string {
+function nameRow(table: Table, key: Values): string {
   return `${table.name}\n${serializeKey(key, table.collations)}`;
 }

@@ -2,12 +2,10 @@
 import type { ClassifiedEntry } from "../../sqlite/changelog/change_log.ts";
 import type { FlushAcks } from "../../sqlite/changelog/pending_index.ts";
 import { isAutoincrement } from "../../sqlite/metadata/id_partitions.ts";
-import { type Change, isIdenticalValue, type SqlValue } from "../../wire/change.ts";
+import { type Change, isIdenticalValue, type Key, type SqlValue } from "../../wire/change.ts";
 import type { PatchedColumn, PatchedColumns } from "../../wire/patch.ts";
 import type { RowState } from "./precedence.ts";
 import type { LocalTable } from "./table_mapping.ts";
-
-type Key = readonly SqlValue[];
 
 /** Changes that are newer than the change being applied: pending entries or later parked changes. */
 export interface NewerChanges {

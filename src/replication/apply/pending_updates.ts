@@ -17,6 +17,7 @@ import {
   type Change,
   copyValue,
   isIdenticalValue,
+  type Key,
   OP_DELETE,
   OP_INSERT,
   OP_UPDATE,
@@ -28,8 +29,6 @@ import { isLarger, KEEP } from "../../wire/patch.ts";
 import { serializeKey } from "../../wire/row_key.ts";
 import type { LostUpdates } from "./conflict_recorder.ts";
 import { type ColumnMapping, extractKey, type LocalTable } from "./table_mapping.ts";
-
-type Key = readonly SqlValue[];
 
 /** A row for which Marmot logs a patch, and the previous values of the patch's columns. */
 interface PatchedRow {

@@ -9,7 +9,7 @@
  * A change to a row that nothing newer concerns goes directly to step 3. See docs/internals/apply.md.
  */
 import { rejectRowErrors } from "../../sqlite/writer/row_rejection.ts";
-import { type Change, OP_DELETE, OP_INSERT, type SqlValue } from "../../wire/change.ts";
+import { type Change, type Key, OP_DELETE, OP_INSERT } from "../../wire/change.ts";
 import type { LostUpdates } from "./conflict_recorder.ts";
 import { requireCaptured, YieldingEntries } from "./lease_priority.ts";
 import { keepLeasedUpdates } from "./leased_updates.ts";
@@ -31,8 +31,6 @@ import type { ApplyTransaction } from "./transaction.ts";
 import type { GapGuard } from "./uncaptured_writes.ts";
 import { guardUndo } from "./undo_guard.ts";
 import { omitReplacedRows } from "./sums.ts";
-
-type Key = readonly SqlValue[];
 
 /** The context of changes that were parked. */
 export interface ParkedContext {

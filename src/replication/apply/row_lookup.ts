@@ -3,7 +3,15 @@
  * its row. Nothing here writes to a table.
  */
 import type { CarriedColumns } from "../../sqlite/writer/row_writer.ts";
-import { type Change, isIdenticalValue, NO_AFFINITY, OP_DELETE, OP_INSERT, type SqlValue } from "../../wire/change.ts";
+import {
+  type Change,
+  isIdenticalValue,
+  type Key,
+  NO_AFFINITY,
+  OP_DELETE,
+  OP_INSERT,
+  type SqlValue,
+} from "../../wire/change.ts";
 import { composeColumns, KEEP, larger, type PatchedColumns, RAISE, rankType } from "../../wire/patch.ts";
 import type { ParkedChange } from "./parked_conflicts.ts";
 import type { NewerChanges, PendingRows } from "./pending_rows.ts";
@@ -13,7 +21,6 @@ import { type RowWrite, toRow } from "./row_writes.ts";
 import type { ColumnMapping, LocalTable } from "./table_mapping.ts";
 import { isCounted } from "../../wire/counted_rows.ts";
 
-type Key = readonly SqlValue[];
 /** Values by index of the local column. */
 type Cells = Map<number, SqlValue>;
 

@@ -4,11 +4,9 @@
  */
 import { RowRejectedError } from "../../sqlite/writer/row_rejection.ts";
 import { type CarriedColumns, type DisplacementRules, isUniqueViolation } from "../../sqlite/writer/row_writer.ts";
-import { type Change, type Op, OP_DELETE, OP_INSERT, type SqlValue } from "../../wire/change.ts";
+import { type Change, type Key, type Op, OP_DELETE, OP_INSERT, type SqlValue } from "../../wire/change.ts";
 import type { DeferredRow, LaterParkedChanges } from "./parked_lookahead.ts";
 import type { ColumnMapping, LocalTable } from "./table_mapping.ts";
-
-type Key = readonly SqlValue[];
 
 /** A write of some columns of one row. */
 export interface RowWrite {

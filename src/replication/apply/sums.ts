@@ -9,7 +9,7 @@ import type { ChangeLog, ClassifiedEntry } from "../../sqlite/changelog/change_l
 import { type Count, isPayment, subtractCounts, toCount } from "../../sqlite/changelog/sum_entries.ts";
 import { fold } from "../../sqlite/driver/quote.ts";
 import { type Account, AccountStore, type Cell } from "../../sqlite/changelog/sum_debts.ts";
-import { type Change, OP_DELETE, OP_INSERT, OP_UPDATE, type SqlValue } from "../../wire/change.ts";
+import { type Change, type Key, OP_DELETE, OP_INSERT, OP_UPDATE } from "../../wire/change.ts";
 import { KEEP, larger, RAISE } from "../../wire/patch.ts";
 import { serializeKey } from "../../wire/row_key.ts";
 import type { PendingRows } from "./pending_rows.ts";
@@ -17,8 +17,6 @@ import type { ChangeOrigin } from "./precedence.ts";
 import { type ColumnMapping, extractKey, type LocalTable, type TableMapping } from "./table_mapping.ts";
 import { OP_WITHDRAWN } from "../../sqlite/changelog/update_classifier.ts";
 import { RestoreBarrierStore } from "../../sqlite/metadata/restore_barriers.ts";
-
-type Key = readonly SqlValue[];
 
 export interface SummedTable {
   readonly local: LocalTable;

@@ -14,14 +14,12 @@ import { GapRows } from "../../sqlite/metadata/gap_rows.ts";
 import { readNextIds } from "../../sqlite/metadata/id_partitions.ts";
 import { MANAGED_ID_LIMIT } from "../../sqlite/metadata/id_triggers.ts";
 import { rejectRowErrors } from "../../sqlite/writer/row_rejection.ts";
-import { type Change, isIdenticalValue, OP_DELETE, OP_INSERT, OP_UPDATE, type SqlValue } from "../../wire/change.ts";
+import { type Change, isIdenticalValue, OP_DELETE, OP_INSERT, OP_UPDATE, type Values } from "../../wire/change.ts";
 import type { ConflictRecorder, LostInsert, LostUpdates } from "./conflict_recorder.ts";
 import type { ControlEvent } from "./control_messages.ts";
 import type { PendingUpdates } from "./pending_updates.ts";
 import type { ChangeOrigin } from "./precedence.ts";
 import type { LocalTable, TableMapping } from "./table_mapping.ts";
-
-type Row = readonly SqlValue[];
 
 /** The parts of an `ApplyTransaction` that are needed here. */
 interface Transaction {
@@ -113,7 +111,7 @@ export class UncapturedWrites {
 
 /** Compares the rows of a table with a capture gap before and after each change. */
 export class GapGuard {
-  readonly isUncapturedInsert: (key: Row) => boolean;
+  readonly isUncapturedInsert: (key: Values) => boolean;
 
   constructor(
     private readonly tx: Transaction,
@@ -125,7 +123,7 @@ export class GapGuard {
   }
 
   /** Logs the row if the change has replaced one of its unsettled values. */
-  checkChange({ op, seq }: Change, key: Row, before: Row | undefined): void {
+  checkChange({ op, seq }: Change, key: Values, before: Values | undefined): void {
     const { tx: { conflictRecorder: recorder, updates }, local, local: { table }, origin, rows } = this;
     const after = local.writer.read(key);
     if (before === undefined && after === undefined) return;
@@ -146,7 +144,7 @@ export class GapGuard {
   }
 
   /** Call this before a row is deleted because `winner` has one of its UNIQUE values. */
-  checkDisplacement(key: Row, winner: LostUpdates["winner"]): void {
+  checkDisplacement(key: Values, winner: LostUpdates["winner"]): void {
     const { tx, local, origin, rows } = this;
     if (rows.readSettled(key)?.length === local.table.columns.length) return;
     tx.conflictRecorder.recordUncaptured("displaced", key, { winner, loser: local.writer.read(key) }, origin, local);

@@ -7,7 +7,7 @@ import type { ChangeLog } from "../../sqlite/changelog/change_log.ts";
 import { fold } from "../../sqlite/driver/quote.ts";
 import type { Conflict } from "../../sqlite/metadata/conflicts.ts";
 import { readPositions } from "../../sqlite/metadata/cursors.ts";
-import { OP_INSERT, type SqlValue, toDisplayValue } from "../../wire/change.ts";
+import { OP_INSERT, type SqlValue, toDisplayValue, type Values } from "../../wire/change.ts";
 import { serializeKey } from "../../wire/row_key.ts";
 import { assertNoSilentLoss, describeLoss, Losers } from "../apply/losers.ts";
 import type { TableMapping } from "../apply/table_mapping.ts";
@@ -20,8 +20,6 @@ import { appendDurably } from "../../runtime/atomic_file.ts";
 const OVERFLOW_FILE = "rewound.jsonl";
 /** The number of rows that are read at a time. */
 const CHUNK_ROWS = 500;
-
-type Values = readonly SqlValue[];
 
 /** A row that has pending entries, described by the first of them. */
 interface ChangedRow {

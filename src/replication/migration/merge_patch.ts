@@ -12,7 +12,7 @@ import type { TextEncoding } from "../../sqlite/driver/values.ts";
 import { listPatchedEntries, listRepeatedEntries, readLostUpdates } from "../../sqlite/image/compare_rows.ts";
 import type { PatchedTable } from "../../sqlite/image/image_file.ts";
 import { insertPatchedRows, patchExistingRows } from "../../sqlite/image/import_rows.ts";
-import { OP_DELETE } from "../../wire/change.ts";
+import { OP_DELETE, type Values } from "../../wire/change.ts";
 import { type LateWrites, listWritten, pick } from "./late_writes.ts";
 import { mergeOwnRows } from "./merge_rows.ts";
 import {
@@ -22,7 +22,6 @@ import {
   readUncapturedRows,
   type Repetition,
   SAMPLED_ROWS,
-  type Values,
 } from "./own_rows.ts";
 
 const isPatch = ({ classification }: ClassifiedEntry) => classification?.kind === "patch";

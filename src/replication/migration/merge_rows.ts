@@ -8,12 +8,12 @@ import { OP_MERGED_UPDATE } from "../../sqlite/changelog/update_classifier.ts";
 import { fold } from "../../sqlite/driver/quote.ts";
 import { fitAllChanges, type NamedChange } from "../../sqlite/image/fit_change.ts";
 import { refillVirtualTables } from "../../sqlite/image/local_effects.ts";
-import { OP_DELETE, OP_UPDATE, type TableShape } from "../../wire/change.ts";
+import { OP_DELETE, OP_UPDATE, type TableShape, type Values } from "../../wire/change.ts";
 import { isCounted } from "../../wire/counted_rows.ts";
 import { isEqual } from "../repair/table_diff.ts";
 import { type LateWrites, pick } from "./late_writes.ts";
 import { type Outcome, type RowPair, ValueMerge } from "./merge_values.ts";
-import type { OwnRow, OwnRows, Values } from "./own_rows.ts";
+import type { OwnRow, OwnRows } from "./own_rows.ts";
 
 interface Update extends RowPair {
   readonly outcomes: Map<number, Outcome>;

@@ -5,10 +5,17 @@
 import type { ClassifiedEntry, LogShape } from "../../sqlite/changelog/change_log.ts";
 import { OP_MERGED_UPDATE } from "../../sqlite/changelog/update_classifier.ts";
 import { fold } from "../../sqlite/driver/quote.ts";
-import { isIdenticalValue, OP_DELETE, OP_INSERT, type SqlValue, toDisplayValue } from "../../wire/change.ts";
+import {
+  isIdenticalValue,
+  OP_DELETE,
+  OP_INSERT,
+  type SqlValue,
+  toDisplayValue,
+  type Values,
+} from "../../wire/change.ts";
 import { isLarger } from "../../wire/patch.ts";
 import { listWritten } from "./late_writes.ts";
-import type { OwnRow, OwnRows, Values } from "./own_rows.ts";
+import type { OwnRow, OwnRows } from "./own_rows.ts";
 
 /** A row that exists both on this node and in the image. */
 export interface RowPair extends OwnRow {

@@ -16,12 +16,10 @@ import { fold } from "../../sqlite/driver/quote.ts";
 import { readMissingRows, readOverwrittenRows, readUnmatchedRows } from "../../sqlite/image/compare_rows.ts";
 import type { CopiedTable, PatchedTable } from "../../sqlite/image/image_file.ts";
 import { GapRows } from "../../sqlite/metadata/gap_rows.ts";
-import { OP_DELETE, OP_INSERT, type SqlValue } from "../../wire/change.ts";
+import { OP_DELETE, OP_INSERT, type Values } from "../../wire/change.ts";
 import { COUNT_COLUMN, isCounted } from "../../wire/counted_rows.ts";
 import { serializeKey } from "../../wire/row_key.ts";
 import { type LateWrites, listWritten } from "./late_writes.ts";
-
-export type Values = readonly SqlValue[];
 
 /** This many rows that equal the cluster's are kept, because their entries show what the migration does to a row. */
 export const SAMPLED_ROWS = 100;

@@ -5,12 +5,10 @@ import type { LogShape } from "../../sqlite/changelog/change_log.ts";
 import { type Account, AccountStore } from "../../sqlite/changelog/sum_debts.ts";
 import { subtractCounts, toCount } from "../../sqlite/changelog/sum_entries.ts";
 import { fold } from "../../sqlite/driver/quote.ts";
-import type { SqlValue } from "../../wire/change.ts";
+import type { SqlValue, Values } from "../../wire/change.ts";
 import { deriveStreamValue, groupByRow, nameCell, sumEntries, writesColumn } from "../apply/sums.ts";
 import type { TableMapping } from "../apply/table_mapping.ts";
 import type { JobContext } from "./job_context.ts";
-
-type Values = readonly SqlValue[];
 
 export class OwnSums {
   private readonly store: AccountStore;

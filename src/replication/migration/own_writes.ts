@@ -14,6 +14,7 @@ import { hasSameHistory } from "../../schema/reconcile.ts";
 import { readGaps } from "../../sqlite/metadata/capture_gaps.ts";
 import { deleteParkedChanges, readParkedOrigins, readParkedTables } from "../../sqlite/metadata/parked_changes.ts";
 import { readPendingMigration } from "../../sqlite/metadata/pending_migration.ts";
+import type { Values } from "../../wire/change.ts";
 import { isCounted } from "../../wire/counted_rows.ts";
 import { assertNoSilentLoss } from "../apply/losers.ts";
 import { BULK_ENTRIES } from "../capture/capture.ts";
@@ -28,7 +29,6 @@ import {
   readPendingRows,
   type Repetition,
   takeCopiedRows,
-  type Values,
 } from "./own_rows.ts";
 import type { OwnSchema } from "./own_schema.ts";
 import { OwnSums } from "./own_sums.ts";

@@ -41,15 +41,12 @@ export class RowMatcher {
     private readonly encoding: TextEncoding,
   ) {}
 
-  /**
-   * Returns the rows that match each tuple, by `encodeTuple`. Every tuple has an entry.
-   * @param where An additional condition.
-   */
-  find(tuples: readonly Tuple[], select: ResultColumns, where = "1"): Map<string, Row[]> {
-    return this.findDistinct(new Map(tuples.map((tuple) => [encodeTuple(tuple), tuple])), select, where);
+  /** Returns the rows that match each tuple, by `encodeTuple`. Every tuple has an entry. */
+  find(tuples: readonly Tuple[], select: ResultColumns): Map<string, Row[]> {
+    return this.findDistinct(new Map(tuples.map((tuple) => [encodeTuple(tuple), tuple])), select);
   }
 
-  /** Like `find`, for tuples that are already keyed by `encodeTuple`. */
+  /** Like `find`, for tuples that are already keyed by `encodeTuple`. `where` is an additional condition. */
   findDistinct(tuples: ReadonlyMap<string, Tuple>, select: ResultColumns, where = "1"): Map<string, Row[]> {
     const distinct = [...tuples];
     const compared = exactColumns(this.columns.map((column) => `t.${id(column)}`));

@@ -1,6 +1,6 @@
 /** Brings a change log up to date after its table was written without triggers. */
 import type { Database } from "../../core/database_interface.ts";
-import { isIdenticalValue, OP_DELETE, type SqlValue } from "../../wire/change.ts";
+import { isIdenticalValue, OP_DELETE, type Values } from "../../wire/change.ts";
 import { KEEP, larger, RAISE } from "../../wire/patch.ts";
 import { serializeKey } from "../../wire/row_key.ts";
 import type { Table } from "../catalog/introspect.ts";
@@ -13,8 +13,6 @@ import { EntryWriter } from "./entry_writer.ts";
 import { ChangeLogMigrator } from "./log_migration.ts";
 import { recaptureRows } from "./recapture_rows.ts";
 import { OP_BEFORE_IMAGE, OP_MERGED_UPDATE, OP_WITHDRAWN } from "./update_classifier.ts";
-
-type Values = readonly SqlValue[];
 
 /**
  * Logs the values again that the pending entries would undo. With column merge it logs no others, because those would

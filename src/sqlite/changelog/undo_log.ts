@@ -1,6 +1,6 @@
 /** Reconstructs the rows that a table had before its pending entries. See "Rewind" in docs/internals/lease.md. */
 import type { Database, Statement } from "../../core/database_interface.ts";
-import { estimateBytes, OP_DELETE, OP_INSERT, type SqlValue } from "../../wire/change.ts";
+import { estimateBytes, OP_DELETE, OP_INSERT, type Values } from "../../wire/change.ts";
 import { isCounted } from "../../wire/counted_rows.ts";
 import { canonicalKey } from "../../wire/row_key.ts";
 import type { Table } from "../catalog/introspect.ts";
@@ -11,8 +11,6 @@ import { exactColumns, readExact, type TextEncoding } from "../driver/values.ts"
 import type { ChangeLog } from "./change_log.ts";
 import { logName } from "./triggers.ts";
 import { saveRowidsSql, UNDO_KIND, UNDO_TABLE, undoColumn } from "./undo_triggers.ts";
-
-type Values = readonly SqlValue[];
 
 /** Bounds the memory and the lock time of an undo, per table. */
 const MAX_ROWS = 200_000;

@@ -13,17 +13,17 @@ import { PREFIX, schemaVersion } from "../catalog/introspect.ts";
 import { parseTriggerName } from "../changelog/triggers.ts";
 import { holdsMigrationHistory } from "../ddl/migration_tables.ts";
 import { transaction } from "../driver/connection.ts";
+import { readPragma } from "../driver/pragmas.ts";
 import { fold, id } from "../driver/quote.ts";
 import { exactColumns, type TextEncoding } from "../driver/values.ts";
 import { readCaptureGeneration, readTableFilter } from "../metadata/backup_metadata.ts";
 import { readGaps } from "../metadata/capture_gaps.ts";
+import { MAX_ROWID, MIN_ROWID } from "../mirror/mirror_table.ts";
 import { hashRow, type TableDigest } from "./content_digest.ts";
 
 const BATCH_ROWS = 250;
 /** Keeps the select list within SQLite's limit on result columns. */
 const BATCH_COLUMNS = 500;
-const MIN_ROWID = -(2n ** 63n);
-const MAX_ROWID = 2n ** 63n - 1n;
 const INSERT_TARGET = /\bINTO\s+(?:"([^"]+)"|'([^']+)'|`([^`]+)`|\[([^\]]+)\]|([^\s(]+))/gi;
 
 /** Stored in snapshot manifests and table reports; the property names are part of those formats. */
@@ -50,11 +50,7 @@ export type RunRead = <T>(read: () => T) => Promise<T>;
 
 /** Returns a value that changes with the schema. SQLite does not have to parse the schema for it. */
 export function readSchemaStamp(db: Database): string {
-  return `${schemaVersion(db)} ${readUserVersion(db)}`;
-}
-
-function readUserVersion(db: Database): string {
-  return String(db.prepare("PRAGMA main.user_version").get()![0]);
+  return `${schemaVersion(db)} ${String(readPragma(db, "main.user_version"))}`;
 }
 
 /** Describes every table and view that the user did not exclude, without reading their rows. */
@@ -83,7 +79,7 @@ export function readTableStates(db: Database): TableState[] {
       return { name, kind: "captured", definition, generation, ...gaps.has(logged) ? { hasGap: true } : {} };
     });
     // The formats of the files' database have the same tables, so a switch is no migration.
-    const definition = definitions.has(CHANGED_PATHS_TABLE) ? "1" : readUserVersion(db);
+    const definition = definitions.has(CHANGED_PATHS_TABLE) ? "1" : String(readPragma(db, "main.user_version"));
     return [...states, { name: "PRAGMA user_version", kind: "schema", definition }];
   });
 }

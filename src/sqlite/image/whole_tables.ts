@@ -4,7 +4,7 @@ import { isExcludedByUser, recordsMigrations, type TablePatterns } from "../../c
 import { readMigrationHistories } from "../ddl/migration_tables.ts";
 import { readSchemaObjects } from "../ddl/schema_objects.ts";
 import { readUserVersion } from "../ddl/user_version.ts";
-import { fold, id } from "../driver/quote.ts";
+import { fold } from "../driver/quote.ts";
 import { readCapturedTables } from "../metadata/id_partitions.ts";
 import { readMirroredTables } from "../mirror/virtual_tables.ts";
 import { exportTable, readAffinities } from "./export_rows.ts";
@@ -42,8 +42,4 @@ export function planImage(
     !isExcludedByUser(name, patterns) || recordsMigrations(name, { columns })
   );
   return { step, plan: planTables(step, new Set(copied.map(({ name }) => fold(name)))), copied };
-}
-
-export function countTableRows(db: Database, table: string): number {
-  return Number(db.prepare(`SELECT count(*) FROM main.${id(table)}`).get()![0]);
 }

@@ -55,8 +55,8 @@ export function readInitialPolicy(db: Database, mode?: IdMode): AutoincrementPol
 }
 
 /** Returns the policy of the database's cluster or, if it has none, of the cluster that would start on it. */
-export function readEffectivePolicy(db: Database, mode?: IdMode): AutoincrementPolicy {
-  return hasInternalTables(db) ? readAutoincrementPolicy(db) : readInitialPolicy(db, mode);
+export function readEffectivePolicy(db: Database): AutoincrementPolicy {
+  return hasInternalTables(db) ? readAutoincrementPolicy(db) : readInitialPolicy(db);
 }
 
 /** Adopts the cluster's policy, unless the database has a newer one. Must be called inside a transaction. */

@@ -4,7 +4,7 @@
  */
 import type { Database, Statement } from "../../core/database_interface.ts";
 import { isMirror } from "../../core/table_filter.ts";
-import type { SqlValue } from "../../wire/change.ts";
+import type { Key } from "../../wire/change.ts";
 import { isCounted } from "../../wire/counted_rows.ts";
 import { serializeKey } from "../../wire/row_key.ts";
 import { GAPS_TABLE, LAST_WRITES_TABLE, NODE_TABLE, ORIGINS_TABLE, readMetadata } from "../catalog/internal_tables.ts";
@@ -13,8 +13,6 @@ import { LazyStatement } from "../driver/lazy_statement.ts";
 import { fold, id } from "../driver/quote.ts";
 import { exactColumns, readExact, type TextEncoding } from "../driver/values.ts";
 import { LAST_ID_KEY_PREFIX, SETTLED_ROWS_SHARD } from "./capture_gaps.ts";
-
-type Key = readonly SqlValue[];
 
 /** Call this if the stored IDs are outdated, or replicated rows would count as uncaptured inserts. */
 export function forgetLastIds(db: Database): void {

@@ -6,7 +6,7 @@ import { id } from "../driver/quote.ts";
 import type { VirtualTable } from "./virtual_tables.ts";
 
 export const MIN_ROWID = -(2n ** 63n);
-const MAX_ROWID = 2n ** 63n - 1n;
+export const MAX_ROWID = 2n ** 63n - 1n;
 const CHUNK_ROWS = 1_000;
 const EVENTS = ["INSERT", "UPDATE", "DELETE"] as const;
 const IS_LISTED = "IN (SELECT value FROM json_each(?))";

@@ -13,11 +13,12 @@ import { readSchemaObjects } from "../../../sqlite/ddl/schema_objects.ts";
 import { writeUserVersion } from "../../../sqlite/ddl/user_version.ts";
 import { asyncTransaction } from "../../../sqlite/driver/connection.ts";
 import { disableCheckConstraints } from "../../../sqlite/driver/pragmas.ts";
-import { fold } from "../../../sqlite/driver/quote.ts";
+import { fold, id } from "../../../sqlite/driver/quote.ts";
 import { attachImage } from "../../../sqlite/image/image_file.ts";
 import { replaceTables } from "../../../sqlite/image/import_rows.ts";
+import { countRows } from "../../../sqlite/image/row_difference.ts";
 import { identifyByName } from "../../../sqlite/image/schema_step.ts";
-import { countTableRows, exportTables, listDifferingTables, planImage } from "../../../sqlite/image/whole_tables.ts";
+import { exportTables, listDifferingTables, planImage } from "../../../sqlite/image/whole_tables.ts";
 import { readEffectiveFilter } from "../../../sqlite/metadata/backup_metadata.ts";
 import { readCapturedTables } from "../../../sqlite/metadata/id_partitions.ts";
 import { mayCopyMigrations } from "../../../sqlite/metadata/pending_migration.ts";
@@ -89,7 +90,7 @@ export async function restoreSchema(
 
 export function countRestoredRows({ past, only }: SchemaRestoreOptions): Map<string, number> {
   const tables = readCapturedTables(past).tables.filter(({ name }) => selects(only, name));
-  return new Map(tables.map(({ name }) => [toApplicationName(name), countTableRows(past, name)]));
+  return new Map(tables.map(({ name }) => [toApplicationName(name), countRows(past, `main.${id(name)}`)]));
 }
 
 /** Lists what `restoreSchema` does to the definitions of tables and views, including their indexes and triggers. */
