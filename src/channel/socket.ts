@@ -4,7 +4,7 @@
  * nothing but that directory. A client asks for it by giving the request file a size, which needs no disk space.
  */
 import { once } from "node:events";
-import { closeSync, constants, existsSync, ftruncateSync, openSync, rmSync, statSync } from "node:fs";
+import { constants, existsSync, ftruncateSync, openSync, rmSync, statSync } from "node:fs";
 import { createServer, type Server, type Socket } from "node:net";
 import { join } from "node:path";
 import process from "node:process";
@@ -14,6 +14,7 @@ import type { Log } from "../core/runtime_interface.ts";
 import { alignDelay } from "../core/ticks.ts";
 import { moveEntry, writeFileAtomic } from "../runtime/atomic_file.ts";
 import { watchFile } from "../runtime/file_watcher.ts";
+import { closeOnExit } from "../runtime/files.ts";
 import { LISTEN_BACKLOG } from "../runtime/listen_backlog.ts";
 import { Connection } from "./connection.ts";
 import { type Address, openAddress } from "./protocol.ts";
@@ -49,12 +50,8 @@ export async function connectChannel(folder: string, isCanceled: () => boolean):
 
 /** Follows no link, because a command may run as root in another user's directory. */
 function resize(path: string, bytes: number): void {
-  const descriptor = openSync(path, constants.O_WRONLY | constants.O_NOFOLLOW);
-  try {
-    ftruncateSync(descriptor, bytes);
-  } finally {
-    closeSync(descriptor);
-  }
+  using file = closeOnExit(openSync(path, constants.O_WRONLY | constants.O_NOFOLLOW));
+  ftruncateSync(file.descriptor, bytes);
 }
 
 export class ChannelListener {

@@ -19,7 +19,7 @@ import { dirname, resolve } from "node:path";
 import process from "node:process";
 import { clearTimeout, setTimeout } from "node:timers";
 import { errorCode } from "../core/errors.ts";
-import { PRIVATE_DIRECTORY_MODE, PRIVATE_FILE_MODE } from "./files.ts";
+import { closeOnExit, PRIVATE_DIRECTORY_MODE, PRIVATE_FILE_MODE } from "./files.ts";
 
 /** Only Windows needs write access to sync a file. */
 const SYNC_FLAGS = process.platform === "win32" ? "r+" : "r";
@@ -177,10 +177,6 @@ function isDirectorySyncUnsupported(error: unknown): boolean {
 }
 
 function syncFile(path: string): void {
-  const file = openSync(path, SYNC_FLAGS);
-  try {
-    fsyncSync(file);
-  } finally {
-    closeSync(file);
-  }
+  using file = closeOnExit(openSync(path, SYNC_FLAGS));
+  fsyncSync(file.descriptor);
 }

@@ -57,3 +57,8 @@ export function readReportFile<T>(path: string): T | undefined {
     return undefined;
   }
 }
+
+/** Lets `using` close a file descriptor. */
+export function closeOnExit(descriptor: number): Disposable & { readonly descriptor: number } {
+  return { descriptor, [Symbol.dispose]: () => closeSync(descriptor) };
+}

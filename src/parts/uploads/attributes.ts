@@ -13,20 +13,18 @@ import { dirname } from "node:path";
 import process from "node:process";
 import { errorCode } from "../../core/errors.ts";
 import { createDirectoryDurably } from "../../runtime/atomic_file.ts";
-import { openUntrusted } from "../../runtime/files.ts";
+import { closeOnExit, openUntrusted } from "../../runtime/files.ts";
 import { DIRECTORY_MODE, type Location, SkippedError } from "./directories.ts";
 
 /** In a container, Marmot often runs as root and the application as the user who owns the uploads. */
 export function giveToOwner(path: string, { owner }: Location): void {
   if (owner === undefined || owner.uid + owner.gid === 0 || process.geteuid?.() !== 0) return;
-  const descriptor = openWithoutLinks(path);
+  using file = closeOnExit(openWithoutLinks(path));
   try {
-    fchownSync(descriptor, owner.uid, owner.gid);
+    fchownSync(file.descriptor, owner.uid, owner.gid);
   } catch (error) {
     // Some volumes choose the owner themselves, and some containers lack the capability.
     if (errorCode(error) !== "EPERM" && errorCode(error) !== "EINVAL") throw error;
-  } finally {
-    closeSync(descriptor);
   }
 }
 
@@ -41,16 +39,12 @@ export function maySetAttributes({ uid }: Stats): boolean {
 }
 
 export function setAttributes(path: string, mode: number, modifiedMs?: number): void {
-  const descriptor = openWithoutLinks(path);
-  try {
-    fchmodSync(descriptor, mode);
-    if (modifiedMs === undefined) return;
-    // The nearest fraction of a second can lie just below the millisecond.
-    const seconds = (modifiedMs + 0.5) / 1000;
-    futimesSync(descriptor, seconds, seconds);
-  } finally {
-    closeSync(descriptor);
-  }
+  using file = closeOnExit(openWithoutLinks(path));
+  fchmodSync(file.descriptor, mode);
+  if (modifiedMs === undefined) return;
+  // The nearest fraction of a second can lie just below the millisecond.
+  const seconds = (modifiedMs + 0.5) / 1000;
+  futimesSync(file.descriptor, seconds, seconds);
 }
 
 /** The application can replace a parent with a link after the path was located, and root could then change any file. */

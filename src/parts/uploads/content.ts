@@ -21,7 +21,7 @@ import { promisify } from "node:util";
 import { errorCode } from "../../core/errors.ts";
 import { createDirectoryDurably } from "../../runtime/atomic_file.ts";
 import { collectBuffers } from "../../runtime/buffer_collector.ts";
-import { PRIVATE_FILE_MODE } from "../../runtime/files.ts";
+import { closeOnExit, PRIVATE_FILE_MODE } from "../../runtime/files.ts";
 import { startWriteBack } from "./write_back.ts";
 import type { FileTables, StoredFile } from "./sqlite/file_tables.ts";
 import { BLOCK_BYTES, type BlockStore } from "./block_store.ts";
@@ -60,30 +60,26 @@ export async function readContent(
   signal: AbortSignal,
   consume?: (piece: Uint8Array, offset: number) => Promise<void>,
 ): Promise<string> {
-  const descriptor = openForReading(file);
-  try {
-    if (fstatSync(descriptor).ino !== stats.ino) throw new ChangedError();
-    const hash = createHash("sha256");
-    for (let offset = 0; offset < stats.size; offset += BLOCK_BYTES) {
-      if (offset > 0) await waitForTurn();
-      signal.throwIfAborted();
-      const piece = Buffer.alloc(Math.min(BLOCK_BYTES, stats.size - offset));
-      for (let filled = 0; filled < piece.length;) {
-        const bytesRead = readSync(descriptor, piece, filled, piece.length - filled, null);
-        if (bytesRead === 0) throw new ChangedError();
-        filled += bytesRead;
-      }
-      requireUnchanged(file, stats);
-      if (stats.size > BLOCK_BYTES) startWriteBack(file, offset, piece.length);
-      hash.update(piece);
-      await consume?.(piece, offset);
+  using opened = closeOnExit(openForReading(file));
+  if (fstatSync(opened.descriptor).ino !== stats.ino) throw new ChangedError();
+  const hash = createHash("sha256");
+  for (let offset = 0; offset < stats.size; offset += BLOCK_BYTES) {
+    if (offset > 0) await waitForTurn();
+    signal.throwIfAborted();
+    const piece = Buffer.alloc(Math.min(BLOCK_BYTES, stats.size - offset));
+    for (let filled = 0; filled < piece.length;) {
+      const bytesRead = readSync(opened.descriptor, piece, filled, piece.length - filled, null);
+      if (bytesRead === 0) throw new ChangedError();
+      filled += bytesRead;
     }
-    // Windows cannot sync a read-only descriptor.
-    if (process.platform !== "win32") await syncDescriptor(descriptor);
-    return hash.digest("hex");
-  } finally {
-    closeSync(descriptor);
+    requireUnchanged(file, stats);
+    if (stats.size > BLOCK_BYTES) startWriteBack(file, offset, piece.length);
+    hash.update(piece);
+    await consume?.(piece, offset);
   }
+  // Windows cannot sync a read-only descriptor.
+  if (process.platform !== "win32") await syncDescriptor(opened.descriptor);
+  return hash.digest("hex");
 }
 
 function openForReading(file: string): number {

@@ -1,8 +1,8 @@
 /** Tells a SQLite database that an application uses from one that is merely stored, such as an upload or an export. */
 import { Buffer } from "node:buffer";
-import { closeSync, existsSync, lstatSync, readdirSync, readlinkSync, readSync } from "node:fs";
+import { existsSync, lstatSync, readdirSync, readlinkSync, readSync } from "node:fs";
 import { errorCode } from "../../core/errors.ts";
-import { openUntrusted } from "../../runtime/files.ts";
+import { closeOnExit, openUntrusted } from "../../runtime/files.ts";
 
 const HEADER = Buffer.from("SQLite format 3\0");
 const MIN_PAGE_BYTES = 512;
@@ -35,12 +35,8 @@ export function readSize(file: string): number {
 
 function hasHeader(file: string): boolean {
   const start = Buffer.alloc(HEADER.length);
-  const descriptor = openUntrusted(file);
-  try {
-    readSync(descriptor, start, 0, start.length, 0);
-  } finally {
-    closeSync(descriptor);
-  }
+  using opened = closeOnExit(openUntrusted(file));
+  readSync(opened.descriptor, start, 0, start.length, 0);
   return start.equals(HEADER);
 }
 

@@ -3,10 +3,10 @@
  * CRC-32 of the image's ID and their zstd frame, and that frame.
  */
 import { Buffer } from "node:buffer";
-import { closeSync, constants as flags, openSync, readSync, rmSync, writeSync } from "node:fs";
+import { constants as flags, openSync, readSync, rmSync, writeSync } from "node:fs";
 import { join } from "node:path";
 import { constants, crc32, zstdCompressSync, zstdDecompressSync } from "node:zlib";
-import { PRIVATE_FILE_MODE } from "../../runtime/files.ts";
+import { closeOnExit, PRIVATE_FILE_MODE } from "../../runtime/files.ts";
 import type { ImageHeader } from "../../wire/image_codec.ts";
 import { collectBuffers } from "../../runtime/buffer_collector.ts";
 
@@ -31,25 +31,19 @@ export function removeImage(paths: ImagePaths): void {
 
 /** Returns fewer bytes at the end of the file, and none if it is missing. */
 export function readRange(path: string, offset: number, length: number): Buffer {
-  const file = openSync(path, flags.O_RDONLY | flags.O_CREAT, PRIVATE_FILE_MODE);
-  try {
-    collectBuffers(length);
-    const data = Buffer.alloc(length);
-    return data.subarray(0, readSync(file, data, 0, length, offset));
-  } finally {
-    closeSync(file);
-  }
+  using file = closeOnExit(openSync(path, flags.O_RDONLY | flags.O_CREAT, PRIVATE_FILE_MODE));
+  collectBuffers(length);
+  const data = Buffer.alloc(length);
+  return data.subarray(0, readSync(file.descriptor, data, 0, length, offset));
 }
 
 /** Offset 0 starts a new file. Nothing is synced, because `unpackImage` detects what a power failure has damaged. */
 export function writeRange(path: string, offset: number, data: Uint8Array): void {
   collectBuffers(data.length);
   if (offset === 0) rmSync(path, { force: true });
-  const file = openSync(path, flags.O_WRONLY | flags.O_CREAT, PRIVATE_FILE_MODE);
-  try {
-    for (let done = 0; done < data.length;) done += writeSync(file, data, done, data.length - done, offset + done);
-  } finally {
-    closeSync(file);
+  using file = closeOnExit(openSync(path, flags.O_WRONLY | flags.O_CREAT, PRIVATE_FILE_MODE));
+  for (let done = 0; done < data.length;) {
+    done += writeSync(file.descriptor, data, done, data.length - done, offset + done);
   }
 }
 
