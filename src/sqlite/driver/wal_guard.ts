@@ -54,9 +54,7 @@ export class ReaderWalGuard implements WalGuard {
 
   protect(): () => void {
     // A replaced file can leave a WAL beside a rollback journal, whose exclusive lock would block the second connection.
-    const hasNewWal = this.reader === undefined && this.db.isOpen && existsSync(`${this.path}-wal`);
-    if (hasNewWal && this.db.prepare("PRAGMA main.journal_mode").get()!.journal_mode !== "wal") return () => {};
-    const reader = this.attach();
+    const reader = this.attach(() => this.db.prepare("PRAGMA main.journal_mode").get()!.journal_mode === "wal");
     const salt = reader && this.readSalt(reader);
     // An empty WAL cannot be reset, and a nested call is covered by the outer one.
     if (reader === undefined || salt === undefined || reader.db.isTransaction) return () => {};
@@ -104,10 +102,10 @@ export class ReaderWalGuard implements WalGuard {
   }
 
   /** Opens the second connection once the database has a WAL. */
-  private attach(): Reader | undefined {
+  private attach(isWalInUse = () => true): Reader | undefined {
     if (this.reader !== undefined) return this.reader;
     const { path } = this;
-    if (path === null || !this.db.isOpen || !existsSync(`${path}-wal`)) return undefined;
+    if (path === null || !this.db.isOpen || !existsSync(`${path}-wal`) || !isWalInUse()) return undefined;
     const db = new DatabaseSync(path, { readOnly: true });
     try {
       const read = db.prepare("PRAGMA main.data_version");
