@@ -10,10 +10,9 @@ import { readMetadata } from "../sqlite/catalog/internal_tables.ts";
 import { journalMode } from "../sqlite/driver/pragmas.ts";
 import { findDatabase, hasFile, isRunning, type NodePlace, withDatabase } from "../state/data_directory.ts";
 import { backupPath } from "../state/metadata_backup.ts";
+import { CLUSTER_PREFIX } from "../state/set_aside.ts";
 import { readSite } from "../state/site_file.ts";
 import { copyDurably } from "./saved_database.ts";
-
-const FOLDER_PREFIX = "previous-cluster-";
 
 /** Returns true if a replicated database and the registry name different clusters. */
 export async function isFromOtherCluster(dbPath: string, registry: Registry): Promise<boolean> {
@@ -55,7 +54,9 @@ export async function setDatabasesAside(main: string, log: Log): Promise<void> {
  * @param last the name of the entry that identifies the previous cluster, so that an interrupted move is repeated
  */
 export function setDataDirectoryAside(folder: string, { keep, last }: { keep: string; last: string }, log: Log): void {
-  const names = readdirSync(folder).filter((name) => name !== keep && name !== last && !name.startsWith(FOLDER_PREFIX));
+  const names = readdirSync(folder).filter((name) =>
+    name !== keep && name !== last && !name.startsWith(CLUSTER_PREFIX)
+  );
   const kept = createFolder(folder);
   for (const name of [...names, last]) renameDurably(join(folder, name), join(kept, name));
   log.warn("set aside the broker and data of a previous cluster; delete them once that cluster is gone", { kept });
@@ -70,7 +71,7 @@ export function setBrokerAside(place: NodePlace, brokerFolder: string, log: Log)
 
 function createFolder(parent: string): string {
   for (let number = 1;; number++) {
-    const path = join(parent, `${FOLDER_PREFIX}${number}`);
+    const path = join(parent, `${CLUSTER_PREFIX}${number}`);
     if (existsSync(path)) continue;
     createDirectoryDurably(path);
     return path;

@@ -11,6 +11,7 @@ import { copyDatabase, overwriteDatabase, readModificationTimes } from "../sqlit
 import type { RunRead } from "../sqlite/copy/table_states.ts";
 import { ReplacedError, transaction } from "../sqlite/driver/connection.ts";
 import { type NodePlace, removeDatabase, withDatabase } from "../state/data_directory.ts";
+import { REPLACED_PREFIX } from "../state/set_aside.ts";
 
 const PARTIAL_FILE = "replaced.partial";
 
@@ -29,7 +30,7 @@ export async function keepCopy(db: Database, place: NodePlace, log: Log, signal:
 }
 
 function createCopyPath({ dbPath, folder }: NodePlace): string {
-  return join(mkdtempSync(join(folder, "replaced-")), basename(dbPath));
+  return join(mkdtempSync(join(folder, REPLACED_PREFIX)), basename(dbPath));
 }
 
 /**

@@ -6,14 +6,25 @@ import { appendDurably } from "../runtime/atomic_file.ts";
 import { readIfExists } from "../runtime/files.ts";
 
 const LIST_FILE = "set-aside";
-/** Matches the names under which rewinds, migrations, replaced files and a change of cluster keep rows or uploads. */
-const COPY_NAME =
-  /^(rewound\.jsonl|discarded-migration\.db|(own|local)-tables-\d+\.db|displaced-files|replaced-\w{6}|previous-cluster-\d+)$/;
+/** The file for discarded rows that do not fit in the conflict log. */
+export const REWOUND_FILE = "rewound.jsonl";
+/** Keeps the tables of the last local migration that the cluster did not accept. */
+export const DISCARDED_FILE = "discarded-migration.db";
+export const DISPLACED_FOLDER = "displaced-files";
+export const SAVED_TABLES_INFIX = "-tables-";
+export const REPLACED_PREFIX = "replaced-";
+export const CLUSTER_PREFIX = "previous-cluster-";
+/** The names under which rewinds, migrations, replaced files and a change of cluster keep rows or uploads. */
+const FIXED_NAMES = [REWOUND_FILE, DISCARDED_FILE, DISPLACED_FOLDER];
+const GENERATED_NAME = new RegExp(
+  `^((own|local)${SAVED_TABLES_INFIX}\\d+\\.db|${REPLACED_PREFIX}\\w{6}|${CLUSTER_PREFIX}\\d+)$`,
+);
 
 /** Lists the files and folders in a data directory that may have rows which the database lacks. */
 export function listCopies(folder: string): string[] {
   const names = existsSync(folder) ? readdirSync(folder) : [];
-  return names.filter((name) => COPY_NAME.test(name)).sort().map((name) => join(folder, name));
+  const copies = names.filter((name) => FIXED_NAMES.includes(name) || GENERATED_NAME.test(name));
+  return copies.sort().map((name) => join(folder, name));
 }
 
 export function recordSetAside(folder: string, copy: string): void {

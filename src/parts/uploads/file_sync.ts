@@ -9,6 +9,7 @@ import type { Runtime } from "../../core/runtime_interface.ts";
 import { type BackgroundTask, Notifier, runTask } from "../../core/task_runner.ts";
 import { timeUntilTick } from "../../core/ticks.ts";
 import { OutcomeUnknownError } from "../../core/write_lease_interface.ts";
+import { DISPLACED_FOLDER } from "../../state/set_aside.ts";
 import type { DirectoryEvents } from "./directory_events.ts";
 import { FileTables } from "./sqlite/file_tables.ts";
 import { PlacedFiles } from "./sqlite/placed_files.ts";
@@ -94,7 +95,7 @@ export class FileSync {
       tables: new FileTables(node.dbPath),
       blocks: new BlockExchange({ ...options, signal }, node.id, new BlockStore(node.dbPath)),
       placed: new PlacedFiles(join(folder, "placed-files.db"), node.id),
-      displacedFolder: join(folder, "displaced-files"),
+      displacedFolder: join(folder, DISPLACED_FOLDER),
       lease: node.writeLease,
       locks: new PathLocks(signal),
       signal,

@@ -7,6 +7,7 @@ import type { ChangeLog } from "../../sqlite/changelog/change_log.ts";
 import { fold } from "../../sqlite/driver/quote.ts";
 import type { Conflict } from "../../sqlite/metadata/conflicts.ts";
 import { readPositions } from "../../sqlite/metadata/cursors.ts";
+import { REWOUND_FILE } from "../../state/set_aside.ts";
 import { OP_INSERT, type SqlValue, toDisplayValue, type Values } from "../../wire/change.ts";
 import { serializeKey } from "../../wire/row_key.ts";
 import { assertNoSilentLoss, describeLoss, Losers } from "../apply/losers.ts";
@@ -16,8 +17,6 @@ import type { ApplyTransaction } from "../apply/transaction.ts";
 import { isEqual } from "../repair/table_diff.ts";
 import { appendDurably } from "../../runtime/atomic_file.ts";
 
-/** The file in the data directory for discarded rows that do not fit in the conflict log. */
-const OVERFLOW_FILE = "rewound.jsonl";
 /** The number of rows that are read at a time. */
 const CHUNK_ROWS = 500;
 
@@ -106,7 +105,7 @@ export class DiscardedRows {
       else if (!this.overflowed.has(conflict.id)) lines.push(formatLine(conflict));
     }
     if (lines.length === 0) return;
-    appendDurably(join(this.folder, OVERFLOW_FILE), lines.join(""));
+    appendDurably(join(this.folder, REWOUND_FILE), lines.join(""));
     for (const { id } of conflicts) if (!this.logged.has(id)) this.overflowed.add(id);
   }
 }

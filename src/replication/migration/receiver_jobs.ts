@@ -35,6 +35,7 @@ import {
   updatePendingMigration,
 } from "../../sqlite/metadata/pending_migration.ts";
 import { ChangeFeedTable } from "../../sqlite/writer/change_feed_table.ts";
+import { DISCARDED_FILE, SAVED_TABLES_INFIX } from "../../state/set_aside.ts";
 import type { ImageHeader } from "../../wire/image_codec.ts";
 import { BULK_ENTRIES } from "../capture/capture.ts";
 import { installInJob, type JobContext, type MigrationContents, writeInJob } from "./job_context.ts";
@@ -46,9 +47,6 @@ import { type EntryKind, OwnWrites } from "./own_writes.ts";
 import { locateImage, unpackImage } from "./packed_image.ts";
 import { writeShadowTables, writeUnlogged } from "../../sqlite/image/unlogged_state.ts";
 import { isExcludedByUser } from "../../core/table_filter.ts";
-
-/** Keeps the tables of the last local migration that the cluster did not accept. */
-const DISCARDED_FILE = "discarded-migration.db";
 
 export interface ApplyJob extends ImageHeader {
   /** See `findOverlap`. */
@@ -196,7 +194,7 @@ function listReducedTables(db: Database, { before }: SchemaStep, { scope, origin
 
 /** Saves the former rows of tables, which another connection still sees until the job commits. */
 function saveTables({ dbPath, folder }: JobContext, kind: string, tables: string[], after: AgreedSchema): string {
-  const file = join(folder, `${kind}-tables-${after.version}.db`);
+  const file = join(folder, `${kind}${SAVED_TABLES_INFIX}${after.version}.db`);
   using reader = openDatabase(dbPath);
   createImage(reader, `${file}.new`, () => {
     return { after, copied: tables.map((name) => exportTable(reader, name)), patched: [], affinities: [] };
