@@ -59,12 +59,6 @@ export interface Database {
   function(name: string, options: FunctionOptions, implementation: (...args: DriverValue[]) => DriverValue): void;
   /** Turns SQLite's defensive mode, which forbids editing sqlite_schema, off or on. Absent on simulated connections. */
   setDefensive?(isDefensive: boolean): void;
-  /** If set, called just before a write transaction commits. Throwing rolls the transaction back. */
-  beforeCommit?: (() => void) | undefined;
-  /** Like `beginWrite`, but called before it. See `ReaderGate`. */
-  beginGated?: (() => boolean) | undefined;
-  /** If set, called to begin a write transaction. It returns false to leave that to BEGIN IMMEDIATE. */
-  beginWrite?: (() => boolean) | undefined;
   /**
    * With a rollback journal, begins a write transaction whose commit no reader can block. It waits for open transactions
    * for `waitMs`, blocking the thread and new readers. Returns false in WAL mode. Absent on simulated connections.

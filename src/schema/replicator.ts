@@ -8,7 +8,7 @@ import { BrokerUnreachableError, errorMessage, UnsupportedSchemaError } from "..
 import type { Condition, Problems } from "../core/problems.ts";
 import type { FileOpenWatcher, Runtime } from "../core/runtime_interface.ts";
 import { supportsWatch } from "../core/registry_client.ts";
-import { BusyError, isStatementRejected, transaction } from "../sqlite/driver/connection.ts";
+import { BusyError, interceptWrites, isStatementRejected, transaction } from "../sqlite/driver/connection.ts";
 import { findMissingHistory, importHistory, readFormerSchema } from "../sqlite/metadata/schema_history_sync.ts";
 import type { SchemaChange } from "../sqlite/install/install.ts";
 import type { InstalledState } from "../sqlite/install/installed_state.ts";
@@ -526,18 +526,13 @@ export class SchemaReplicator {
    */
   private runUnlessMigrating(action: () => void): void {
     const { db, inCommitWindow, runtime: { clock } } = this.options;
+    const beforeCommit = () => {
+      const now = clock.now();
+      if (now < this.getEarliestApplyTime(now)) throw new BusyError("the application may be about to migrate");
+    };
     inCommitWindow(() => {
-      const previousHook = db.beforeCommit;
-      db.beforeCommit = () => {
-        previousHook?.();
-        const now = clock.now();
-        if (now < this.getEarliestApplyTime(now)) throw new BusyError("the application may be about to migrate");
-      };
-      try {
-        action();
-      } finally {
-        db.beforeCommit = previousHook;
-      }
+      using _check = interceptWrites(db, { beforeCommit });
+      action();
     });
   }
 

@@ -6,7 +6,7 @@
 import type { Database } from "../../core/database_interface.ts";
 import { DEFAULT_MAX_APPLY_DELAY_MS } from "../../core/defaults.ts";
 import type { Clock, OpenTransactions, Runtime } from "../../core/runtime_interface.ts";
-import { BusyError, sqliteProblem } from "../../sqlite/driver/connection.ts";
+import { BusyError, interceptWrites, sqliteProblem } from "../../sqlite/driver/connection.ts";
 import { JournalLock } from "./journal_lock.ts";
 
 /**
@@ -209,12 +209,8 @@ export class CommitWindows {
   tryRun<T>(action: (isUnthrottled: boolean) => T, mayPostpone?: () => boolean, isUnawaited = false): T | undefined {
     const { maxDelayMs, isUrgent } = this.options;
     this.keepsReadersOut = this.journalLock.isOverdue(isUrgent?.() ? 0 : isUnawaited ? MAX_POSTPONE_MS : maxDelayMs);
-    this.db.beginWrite = () => this.journalLock.begin(this.keepsReadersOut);
-    try {
-      return this.attempt((isUnthrottled) => action(isUnthrottled || this.keepsReadersOut), mayPostpone);
-    } finally {
-      this.db.beginWrite = undefined;
-    }
+    using _lock = interceptWrites(this.db, { begin: () => this.journalLock.begin(this.keepsReadersOut) });
+    return this.attempt((isUnthrottled) => action(isUnthrottled || this.keepsReadersOut), mayPostpone);
   }
 
   private attempt<T>(action: (isUnthrottled: boolean) => T, mayPostpone?: () => boolean): T | undefined {
@@ -225,7 +221,7 @@ export class CommitWindows {
     else if (this.options.isFarBehind?.()) this.catchUpLossMs ??= 0;
     if (this.clock.now() < this.notBefore || !this.mayBegin()) return undefined;
     const start = this.attemptedAt = this.clock.now();
-    this.db.beforeCommit = () => {
+    const beforeCommit = () => {
       const mayWait = !this.hasBacklog && !this.waitsBriefly && this.clock.now() - start < LONG_TRANSACTION_MS;
       if (mayWait && !this.mayCommit()) {
         throw new InterruptedError("the application started a transaction");
@@ -235,6 +231,7 @@ export class CommitWindows {
     // throttled as usual.
     this.wasUnthrottled = this.isOverdue || (!this.hasBacklog && this.hasWaitedLong);
     try {
+      using _check = interceptWrites(this.db, { beforeCommit });
       return action(this.wasUnthrottled);
     } catch (error) {
       if (!(error instanceof InterruptedError)) throw error;
@@ -243,8 +240,6 @@ export class CommitWindows {
       this.cautionMs = Math.min(MAX_CAUTION_MS, Math.max(MIN_CAUTION_MS, 2 * this.cautionMs));
       this.cautiousUntil = this.clock.now() + this.cautionMs;
       return undefined;
-    } finally {
-      this.db.beforeCommit = undefined;
     }
   }
 

@@ -5,13 +5,21 @@
 import type { Database } from "../../core/database_interface.ts";
 import type { Clock } from "../../core/runtime_interface.ts";
 import { hasInternalTables } from "../../sqlite/catalog/internal_tables.ts";
-import { beginGated, type GateRequest, PATIENCE_MS } from "../../sqlite/driver/gated_write.ts";
+import { gateWrites, sqliteProblem } from "../../sqlite/driver/connection.ts";
 import { isSchemaInstalled } from "../../sqlite/install/installed_state.ts";
 import { readPendingMigration } from "../../sqlite/metadata/pending_migration.ts";
 
 /** A further step is expected for this long, unless so many commits show that the application is serving. */
 const MAX_PAUSE_MS = 15_000;
 const SERVING_COMMITS = 50;
+/** How long writes wait for the application's open transactions before they proceed without the gate. */
+const PATIENCE_MS = 1_000;
+const RETRY_MS = 10;
+
+export interface GateRequest {
+  /** False if the write must proceed even while the application has a transaction open. */
+  readonly mayWait: boolean;
+}
 
 export interface ReaderGateOptions {
   /** Returns false if readers must not be delayed. */
@@ -36,18 +44,18 @@ export class ReaderGate {
     if (db.beginExclusive === undefined) return;
     // Marmot may have restarted during a series of migrations.
     if (hasInternalTables(db) && (!isSchemaInstalled(db) || readPendingMigration(db))) this.recordStep();
-    db.beginGated = () => {
+    gateWrites(db, (hasJournalLock) => {
       // Triggers must not wait for a gap between readers. `JournalLock` queues behind them, and keeps new ones out too.
-      if (db.beginWrite !== undefined && options.isInstalling()) return false;
+      if (hasJournalLock && options.isInstalling()) return false;
       const request = this.startAttempt();
       const hasBegun = request !== undefined && beginGated(db, request);
       if (hasBegun) this.recordWrite();
       return hasBegun;
-    };
+    });
   }
 
   private get isActive(): boolean {
-    return this.db.beginGated !== undefined && this.clock.now() < this.lastStepAt + MAX_PAUSE_MS &&
+    return this.db.beginExclusive !== undefined && this.clock.now() < this.lastStepAt + MAX_PAUSE_MS &&
       this.commits < SERVING_COMMITS && this.options.isAllowed();
   }
 
@@ -70,5 +78,22 @@ export class ReaderGate {
 
   recordWrite(): void {
     this.waitingSince = undefined;
+  }
+}
+
+/**
+ * Begins a write transaction during which other processes wait to read. It begins none in WAL mode.
+ * @param timeoutMs how long to block the thread before it throws a busy error
+ */
+export function beginGated(db: Database, request: GateRequest, timeoutMs = 0): boolean {
+  for (const deadline = performance.now() + Math.min(timeoutMs, PATIENCE_MS);;) {
+    try {
+      return db.beginExclusive?.(0) ?? false;
+    } catch (error) {
+      if (sqliteProblem(error) !== "busy") throw error;
+      if (!request.mayWait) return false;
+      if (performance.now() >= deadline) throw error;
+    }
+    Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, RETRY_MS);
   }
 }

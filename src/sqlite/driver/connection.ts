@@ -121,7 +121,6 @@ function createDispatcher(
 }
 
 class NodeSqliteDatabase implements Database {
-  beforeCommit: (() => void) | undefined;
   private readonly functions = new Map<string, Implementation>();
   private readonly functionOptions = new Map<string, FunctionOptions>();
   private authorizer: Authorizer | null = null;
@@ -335,6 +334,28 @@ export function describeWriteError(error: Error): string {
     "(for FTS5: INSERT INTO <index>(<index>) VALUES ('rebuild'))";
 }
 
+export interface WriteHooks {
+  /** Called to begin a write transaction. It returns false to leave that to BEGIN IMMEDIATE. */
+  readonly begin?: () => boolean;
+  /** Called just before a write transaction commits. Throwing rolls the transaction back. */
+  readonly beforeCommit?: () => void;
+}
+
+const writeHooks = new WeakMap<Database, readonly WriteHooks[]>();
+const writeGates = new WeakMap<Database, (hasBeginHook: boolean) => boolean>();
+
+/** Adds hooks to the connection's write transactions until the end of the caller's scope. */
+export function interceptWrites(db: Database, hooks: WriteHooks): Disposable {
+  const outer = writeHooks.get(db) ?? [];
+  writeHooks.set(db, [...outer, hooks]);
+  return { [Symbol.dispose]: () => writeHooks.set(db, outer) };
+}
+
+/** Lets `gate` try to begin each later write transaction before any hook. It replaces an earlier gate. */
+export function gateWrites(db: Database, gate: (hasBeginHook: boolean) => boolean): void {
+  writeGates.set(db, gate);
+}
+
 /**
  * Runs `body` in a transaction. On error, it rolls back and rethrows. A write transaction fails if the file was
  * replaced, because the new file shares the -wal file and would become a mixture of both databases.
@@ -343,7 +364,10 @@ export function describeWriteError(error: Error): string {
  */
 export function transaction<T>(db: Database, kind: "DEFERRED" | "IMMEDIATE", body: () => T, attempts = 1): T {
   if (enclosedConnections.has(db) || (kind === "DEFERRED" && blockingConnections.has(db))) return body();
-  if (kind === "DEFERRED" || !(db.beginGated?.() || db.beginWrite?.())) begin(db, kind, attempts);
+  const beginHook = writeHooks.get(db)?.findLast((hooks) => hooks.begin)?.begin;
+  if (kind === "DEFERRED" || !(writeGates.get(db)?.(beginHook !== undefined) || beginHook?.())) {
+    begin(db, kind, attempts);
+  }
   let release: (() => void) | undefined;
   try {
     if (kind === "IMMEDIATE") release = db.walGuard?.protect();
@@ -352,7 +376,7 @@ export function transaction<T>(db: Database, kind: "DEFERRED" | "IMMEDIATE", bod
     if (kind === "IMMEDIATE" && db.inode !== 0n && isReplaced(db)) {
       throw new ReplacedError("the database file was replaced");
     }
-    if (kind === "IMMEDIATE") db.beforeCommit?.();
+    if (kind === "IMMEDIATE") writeHooks.get(db)?.forEach((hooks) => hooks.beforeCommit?.());
     db.exec("COMMIT");
     return result;
   } catch (error) {

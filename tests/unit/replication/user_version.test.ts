@@ -4,6 +4,7 @@ import { test } from "node:test";
 import { decodeSchema, EMPTY_SCHEMA, encodeSchema, SCHEMA_KEY } from "../../../src/schema/cluster_schema.ts";
 import { planSchemaUpdate } from "../../../src/schema/reconcile.ts";
 import { writeMetadata } from "../../../src/sqlite/catalog/internal_tables.ts";
+import { interceptWrites } from "../../../src/sqlite/driver/connection.ts";
 import { type SchemaPair, schemaPair } from "../../harness/schema_pair.ts";
 
 const INITIAL = "CREATE TABLE t(id INTEGER PRIMARY KEY, v); PRAGMA user_version = 1";
@@ -19,7 +20,7 @@ test("commits user_version in the same transaction as the schema change", async 
   const { db } = pair.b.node;
   const committed = new Set<string>();
   const state = "SELECT user_version, (SELECT count(*) FROM pragma_table_info('t')) FROM pragma_user_version";
-  db.beforeCommit = () => void committed.add(db.prepare(state).get()!.join());
+  using _hooks = interceptWrites(db, { beforeCommit: () => void committed.add(db.prepare(state).get()!.join()) });
   pair.a.run("BEGIN; ALTER TABLE t ADD COLUMN title; PRAGMA user_version = 2; COMMIT");
   await expectVersion(pair, 2);
   committed.delete("1,2");

@@ -1,7 +1,7 @@
 /** Tests the triggers that keep AUTOINCREMENT IDs in a partition while Marmot does not adjust the counters. */
 import assert from "node:assert/strict";
 import { test } from "node:test";
-import { BusyError } from "../../../src/sqlite/driver/connection.ts";
+import { BusyError, interceptWrites } from "../../../src/sqlite/driver/connection.ts";
 import { id } from "../../../src/sqlite/driver/quote.ts";
 import { readGaps } from "../../../src/sqlite/metadata/capture_gaps.ts";
 import { isPartitionTrigger } from "../../../src/sqlite/metadata/id_partitions.ts";
@@ -96,12 +96,14 @@ test("replaces the triggers of many tables in one transaction, without a DDL sta
   log.clear();
   engine.useIdPartition(PARTITION, {});
   const before = readTriggers();
-  db.beforeCommit = () => {
-    throw new BusyError("locked");
-  };
+  const hooks = interceptWrites(db, {
+    beforeCommit: () => {
+      throw new BusyError("locked");
+    },
+  });
   assert.throws(() => engine.useIdPartition(half, {}), BusyError);
   assert.deepEqual([engine.ids.partition, readTriggers()], [PARTITION, before]);
-  db.beforeCommit = undefined;
+  hooks[Symbol.dispose]();
   engine.useIdPartition(half, {});
   assert.equal(log.count(/(CREATE|DROP) TRIGGER/).statements, 0);
   // The application's open connection uses the new triggers.

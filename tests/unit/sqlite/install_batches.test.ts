@@ -3,7 +3,7 @@ import assert from "node:assert/strict";
 import { test } from "node:test";
 import { dropInternalObjects } from "../../../src/sqlite/catalog/internal_tables.ts";
 import { logName } from "../../../src/sqlite/changelog/triggers.ts";
-import { BusyError } from "../../../src/sqlite/driver/connection.ts";
+import { BusyError, interceptWrites } from "../../../src/sqlite/driver/connection.ts";
 import { install } from "../../../src/sqlite/install/install.ts";
 import { isPartlyInstalled } from "../../../src/sqlite/install/installed_state.ts";
 import { corePair, type CorePairOptions } from "../../harness/core_pair.ts";
@@ -90,11 +90,13 @@ test("repeats a batch that was rolled back", async () => {
   await using pair = await createMigratedPair(4, {});
   const { db, engine } = pair.a.node;
   assert.equal(engine.install(undefined, 1), false);
-  db.beforeCommit = () => {
-    throw new BusyError("locked");
-  };
+  const hooks = interceptWrites(db, {
+    beforeCommit: () => {
+      throw new BusyError("locked");
+    },
+  });
   assert.throws(() => engine.install(undefined, 1), BusyError);
-  db.beforeCommit = undefined;
+  hooks[Symbol.dispose]();
   while (!engine.install(undefined, 1));
   for (const table of pair.added) pair.a.run(`INSERT INTO ${table} VALUES (2, 0)`);
   await pair.converged(...pair.added);

@@ -5,7 +5,7 @@ import { DatabaseSync } from "node:sqlite";
 import { test } from "node:test";
 import { ReaderGate } from "../../../../src/replication/capture/reader_gate.ts";
 import { systemClock } from "../../../../src/runtime/system_runtime.ts";
-import { openDatabase, transaction } from "../../../../src/sqlite/driver/connection.ts";
+import { interceptWrites, openDatabase, transaction } from "../../../../src/sqlite/driver/connection.ts";
 import { tempFolder } from "../../../harness/tmp.ts";
 
 const INSERT = "INSERT INTO note VALUES (1)";
@@ -68,7 +68,7 @@ for (const [name, change] of Object.entries(REASONS)) {
   test(`lets a write begin beside an open transaction ${name}`, async () => {
     await using setup = await openGatedDatabase();
     const { db, state, tool, count, write } = setup;
-    db.beginWrite = () => false;
+    using _lock = interceptWrites(db, { begin: () => false });
     tool.exec("BEGIN; SELECT * FROM note");
     assert.throws(() => write(() => assert.fail("the write has begun")), /locked/);
     Object.assign(state, change);
