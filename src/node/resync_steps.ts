@@ -297,8 +297,7 @@ export function applyTransaction(
 }
 
 export function completeRewind({ lease, problems }: ResyncContext, { logged, overflowed }: DiscardedRows): void {
-  lease.mayHaveUnconfirmed = false;
-  lease.counters.rewinds++;
+  lease.settleWork({ isRewound: true });
   lease.site.wakeFiles();
   problems.recordEvent("rewindCompleted", { rows: logged.size + overflowed.size });
   if (overflowed.size > 0) problems.recordEvent("rewindOverflowed", { rows: overflowed.size });

@@ -57,7 +57,6 @@ export class ApplyScheduler {
 
   constructor(private readonly options: ApplySchedulerOptions) {
     this.limits = new BookkeepingLimits(options);
-    options.engine.sentLogs.forEach((log, shard) => log.isNeeded = () => this.countPostponed(shard) > 0);
     this.delays = new ApplyDelayMonitor(options.problems);
   }
 
@@ -91,6 +90,10 @@ export class ApplyScheduler {
     // Publishing, the lease or a migration may have waited for the commit. Otherwise a further step would find no work.
     const isDone = isRoutine && subscribers.every(({ queue }) => queue.length === 0) && this.options.capture.hasSentAll;
     return isDone ? Infinity : delay;
+  }
+
+  beginStep(): void {
+    this.waitReason = undefined;
   }
 
   /** Runs at most one transaction. Returns 0 if it did, and otherwise the time to wait. */

@@ -112,7 +112,7 @@ export class CaptureScheduler {
   /** Like `requestScan`, but skips the pause that batches the application's commits. */
   requestImmediateScan(): void {
     this.isScanRequested = true;
-    this.options.commits.nextScanAt = 0;
+    this.options.commits.endScanPause();
   }
 
   /** Schedules an installation with other settings. Like a schema change, it waits for a migration to end. */

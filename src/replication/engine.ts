@@ -72,6 +72,7 @@ export interface EngineOptions {
   readonly onNotApplied: (table: string, reason: string, parked: boolean) => void;
   /** Returns false if the shard is stopped, in which case nothing may be published to it either. */
   readonly receives: (shard: number) => boolean;
+  readonly hasPostponed?: (shard: number) => boolean;
   /** Tells the caller that there is new work. */
   readonly wake: () => void;
   /** Returns true if foreign keys to displaced rows may be repaired. Without this option they never are. */
@@ -155,14 +156,16 @@ export class Engine {
     const { folder, shards, problems, log, random, wake } = options;
     this.sentLogs = folder === undefined
       ? []
-      : Array.from({ length: shards }, (_, shard) => new SentLog(folder, shard));
+      : Array.from({ length: shards }, (_, shard) =>
+        new SentLog(folder, shard, () => options.hasPostponed?.(shard) === true));
     this.appliedLogs = this.sentLogs.map((_, shard) => new AppliedLog(folder!, shard));
     this.ids = new IdSequences(options.db, (overrun) => reportOverrun(problems, options.db.path, overrun));
     this.changeFeed = new ChangeFeedTable(options.db);
     this.basis = new BatchBasis(this, options.maySendVersion7);
     this.restoreBarrier = new RestoreBarrier(options.db, this);
     const ids = shards === 1 ? this.ids : undefined;
-    this.capture = new Capture(options.db, shards, options.clock, options.frameBytes, options.maySendVersion5, ids);
+    const { db, clock, frameBytes, maySendVersion5 } = options;
+    this.capture = new Capture(db, shards, clock, frameBytes, maySendVersion5, ids, () => this.tracksMigrations);
     this.repairContext = new RepairContext(this, options);
     this.repair = new RepairCoordinator(this.repairContext, () => random.bytes(1)[0]! / 256, wake);
     this.installLogger = new InstallLogger(problems, log, options.nodeSettings.triggeredTables);
@@ -341,7 +344,7 @@ export class Engine {
   /** Call it when the node has adopted its first cluster schema. */
   checkTracking(): void {
     const { db, isReplaying } = this.options;
-    this.tracksMigrations = this.capture.skipsCounting = !isReplaying && !this.isReadOnly && mayCopyMigrations(db);
+    this.tracksMigrations = !isReplaying && !this.isReadOnly && mayCopyMigrations(db);
   }
 
   /** Prepares for `install` after a migration's job has rewritten the tables and change logs on its own connection. */
@@ -351,7 +354,7 @@ export class Engine {
     if (isInFlight || !this.capture.isBetweenBatches(0)) this.restartPublishers("a migration has changed the logs");
     this.capture.reset();
     // The job may have recorded conflicts.
-    this.applier.conflictRecorder.mayHaveUnsent = true;
+    this.applier.conflictRecorder.noticeDirectRecords();
     this.oldestPending = new Map();
     this.partialInstall = undefined;
   }
@@ -378,7 +381,7 @@ export class Engine {
       });
       this.capture.setSchemaVersion(installed.version = version);
     } catch (error) {
-      ids.partition = previous;
+      ids.rollBackTo(previous);
       throw error;
     }
   }

@@ -63,7 +63,7 @@ export async function runLoop(parts: LoopParts, alarm: Alarm, signal: AbortSigna
 
 function replicate(parts: LoopParts, now: number): number {
   const { db, link, commits, capture, apply, migrations, housekeeping, lease, stepErrors } = parts;
-  apply.waitReason = undefined;
+  apply.beginStep();
   lease.announceReceived();
   if (hasRequests(parts)) commits.recordRequest(now);
   // A schema tool is dropping Marmot's tables. Restart once it has finished, or it would drop the new tables too.

@@ -124,6 +124,7 @@ export class Replication {
       onNotApplied: (table, reason, isParked) => {
         if (!isParked) problems.recordEvent("changesSkipped", { table, reason });
       },
+      hasPostponed: (shard) => this.parts.apply.countPostponed(shard) > 0,
       receives: (shard) => link.subscribers[shard]?.stopped.reason === undefined,
       wake,
       mayRepairForeignKeys: readOnly ? undefined : () => schema.isReplicated || options.maySendVersion5(),
@@ -366,7 +367,7 @@ export class Replication {
 
   /** Resolves when all changes committed before the call have been read back from the stream. */
   async waitUntilAcknowledged(signal: AbortSignal): Promise<void> {
-    this.parts.gaps.waiters++;
+    const endWait = this.parts.gaps.addWaiter();
     try {
       for (let isAcknowledged = false; !isAcknowledged;) {
         await this.waitForScan(signal);
@@ -375,7 +376,7 @@ export class Replication {
         isAcknowledged = getState() === "acknowledged";
       }
     } finally {
-      this.parts.gaps.waiters--;
+      endWait();
     }
     await this.waitUntil(() => !this.migrations.isPublishing, signal);
   }

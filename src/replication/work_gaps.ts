@@ -127,6 +127,11 @@ export class WorkGaps {
     return recheckMs;
   }
 
+  addWaiter(): () => void {
+    this.waiters++;
+    return () => this.waiters--;
+  }
+
   private isDraining(now: number): boolean {
     const { hold, options: { listWork } } = this;
     return hold !== undefined && (listWork().length < hold.running || now < hold.progressAt + MAX_STALL_MS);

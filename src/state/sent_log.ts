@@ -32,8 +32,6 @@ export interface SentFrame extends SentPart {
 }
 
 export class SentLog {
-  /** Returns true while a rotation could discard the records of postponed messages. */
-  isNeeded = (): boolean => false;
   /** True once this session has begun an epoch. */
   hasMarker = false;
   readonly sync: DeferredSync = new DeferredSync();
@@ -41,7 +39,8 @@ export class SentLog {
   private size = 0;
   private epoch = 0;
 
-  constructor(private readonly folder: string, private readonly shard: number) {}
+  /** @param isNeeded returns true while a rotation could discard the records of postponed messages */
+  constructor(private readonly folder: string, private readonly shard: number, private isNeeded = () => false) {}
 
   /**
    * Records a part before it is sent. Errors are ignored because a full disk must not block publishing. `covers`

@@ -98,7 +98,7 @@ export class ConflictRecorder {
   /** Counts the remote changes to rows with pending entries, by table. Unlike conflicts, it includes equal values. */
   readonly contestedRows = new Map<string, number>();
   /** The canonical keys of the rows being applied whose `--sum` columns add up instead of conflicting. */
-  summedRows: ReadonlySet<string> | undefined;
+  private summedRows: ReadonlySet<string> | undefined;
   private contested: ContestedColumn[] = [];
   /** The rows that the current transaction must restore. */
   lostInserts: LostInsert[] = [];
@@ -345,6 +345,17 @@ export class ConflictRecorder {
       this.count(conflict.kind);
       this.add(conflict);
     }
+  }
+
+  /** Call it when other code may have written to the conflict log. */
+  noticeDirectRecords(): void {
+    this.mayHaveUnsent = true;
+  }
+
+  whileSumming(rows: ReadonlySet<string>, apply: () => void): void {
+    this.summedRows = rows;
+    apply();
+    this.summedRows = undefined;
   }
 
   private differOnlyInSums(

@@ -126,10 +126,9 @@ class Pipeline {
     const nameRow = (change: Change) => local.writer.canonicalizeKey(extractKey(change, mapping));
     const hasAllColumns = mapping.carried.columns.length === local.table.columns.length;
     tx.sums.track({ local, mapping, pending }, changes, this.origin, (rows) => {
-      tx.conflictRecorder.summedRows = rows;
       // The delete of a REPLACE would conflict, although only a count has changed.
-      this.run(omitReplacedRows(changes, (a, b) => hasAllColumns && rows.has(nameRow(a)) && nameRow(a) === nameRow(b)));
-      tx.conflictRecorder.summedRows = undefined;
+      const isSummed = (a: Change, b: Change) => hasAllColumns && rows.has(nameRow(a)) && nameRow(a) === nameRow(b);
+      tx.conflictRecorder.whileSumming(rows, () => this.run(omitReplacedRows(changes, isSummed)));
     });
   }
 

@@ -94,8 +94,6 @@ export class Capture {
   /** Set by a scan that has found BULK_ENTRIES in one log. */
   hasBulkChanges = false;
   private isFirstScan = true;
-  /** Set where images may be used. Reading a huge log only to count it would stop the lease's heartbeats. */
-  skipsCounting = false;
   private wasReset = false;
   private splitBacklogChanges = 0;
   private scannedAt = 0;
@@ -111,6 +109,8 @@ export class Capture {
     private readonly mayOmitValues = (): boolean => false,
     /** Set if colliding inserts are renumbered. */
     private readonly ids?: Pick<IdSequences, "getOrigins">,
+    /** Returns true where images may be used. Reading a huge log only to count it would stop the lease's heartbeats. */
+    private readonly skipsCounting = (): boolean => false,
   ) {
     this.heads = new LogHeads(db, []);
     this.restores = new RestoreBarrierStore(db);
@@ -243,7 +243,7 @@ export class Capture {
       // On the first scan, everything before the oldest pending entry has already been published.
       const rows = this.isFirstScan ? seq + 1 - (log.lowest() ?? seq + 1) : seq - scannedSeq;
       this.hasBulkChanges ||= rows >= BULK_ENTRIES;
-      mark.changes += this.isFirstScan || (rows >= BULK_ENTRIES && this.skipsCounting)
+      mark.changes += this.isFirstScan || (rows >= BULK_ENTRIES && this.skipsCounting())
         ? rows
         : log.countLogged(scannedSeq, seq);
     }

@@ -257,6 +257,10 @@ export class CommitWatcher {
     if (this.isServingRequests(start)) this.nextScanAt = start + MAX_SCAN_INTERVAL_MS;
   }
 
+  endScanPause(): void {
+    this.nextScanAt = 0;
+  }
+
   private getBusyIntervalMs(start: number, changes: number): number {
     if (changes > BULK_CHANGES) return BULK_SCAN_INTERVAL_MS;
     if (!this.applicationLoad.isSustained(start)) return BUSY_SCAN_INTERVAL_MS;

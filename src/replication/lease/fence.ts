@@ -28,20 +28,15 @@ export class Fence {
     this.rewinding = options.problems.condition({ subject: "node", message, level: "warn" });
   }
 
-  /**
-   * Reads the stored state. Call it after the installation.
-   * @param isOlderCopy true if the file may again contain writes that this process has confirmed or discarded
-   */
-  load(isOlderCopy: boolean): void {
-    const { db, engine, lease } = this.options;
+  /** Reads the stored state, and returns true if leased work may have run. Call it after the installation. */
+  load(): boolean {
+    const { db, engine } = this.options;
     this.settledTicket = readSettledTicket(db);
     // Work is admitted only after its grant has been committed, so that commit records that it may have run.
     const [holder] = listOpenTickets(engine.applier.getAcceptanceState(0));
     const wasHolder = holder?.origin === engine.nodeId && holder.ticket > this.settledTicket;
     const isWithoutWork = engine.applier.getLastAccepted(0, engine.nodeId)?.lease?.withoutWork !== undefined;
-    const mayHaveRun = (wasHolder || this.isFenced) && !isWithoutWork;
-    lease.mayHaveUnconfirmed ??= mayHaveRun;
-    lease.mayHaveUnconfirmed ||= isOlderCopy && mayHaveRun;
+    return (wasHolder || this.isFenced) && !isWithoutWork;
   }
 
   /** This node's latest revoked ticket as of the cursor, or 0. */
@@ -85,7 +80,7 @@ export class Fence {
       }
     }
     this.settle(this.revokedTicket);
-    lease.mayHaveUnconfirmed = false;
+    lease.settleWork();
     this.rewinding.clear();
     return 0;
   }

@@ -129,11 +129,10 @@ export class LeaseProtocol implements LeaseSession {
   open(isOlderCopy: boolean): void {
     const { db, lease } = this.options;
     this.clusterId = readPosition(db).cluster;
-    this.fence.load(isOlderCopy);
+    lease.beginSession(this, this.fence.load(), isOlderCopy);
     // A rewind reopens the database, and the previous session has reported its revocation.
     const { revokedTicket, settledTicket } = this.fence;
     this.handledFence = Math.max(settledTicket, revokedTicket === lease.reportedRevocation ? revokedTicket : 0);
-    lease.session = this;
     // Nobody waits for this confirmation. If a revocation comes first, the fence deals with the writes.
     if (lease.mayHaveUnconfirmed) this.confirm({ kind: "leased" }).catch(() => {});
   }
@@ -333,7 +332,7 @@ export class LeaseProtocol implements LeaseSession {
   private countWritesOutside(): void {
     const { lease, capture: { scansWithChanges } } = this.options;
     const isOutside = this.isInUse && !lease.mayHaveUnconfirmed;
-    if (isOutside) lease.counters.writesOutside += scansWithChanges - this.countedCommits;
+    if (isOutside) lease.recordWritesOutside(scansWithChanges - this.countedCommits);
     this.countedCommits = scansWithChanges;
   }
 
@@ -343,11 +342,12 @@ export class LeaseProtocol implements LeaseSession {
     const own = this.received.get(engine.nodeId);
     const hadLeased = this.confirmations.hasLeased;
     if (own?.nonce === nonce) this.confirmations.resolveAccepted(own, link.subscribers[0]!.received);
-    if (hadLeased && !this.confirmations.hasLeased && lease.running.size === 0) lease.mayHaveUnconfirmed = false;
+    if (hadLeased && !this.confirmations.hasLeased && lease.running.size === 0) lease.settleWork();
     const revokedTicket = own?.lease?.fence?.ticket ?? 0;
     if (revokedTicket > this.handledFence) {
       problems.recordEvent("leaseRevoked", { ticket: revokedTicket });
-      this.handledFence = lease.reportedRevocation = revokedTicket;
+      this.handledFence = revokedTicket;
+      lease.recordRevocation(revokedTicket);
     }
     if (revokedTicket <= this.fence.settledTicket || !lease.mayHaveUnconfirmed) return;
     const hasMigrated = this.migrations.state.local === "none" &&
@@ -364,8 +364,7 @@ export class LeaseProtocol implements LeaseSession {
     this.schemaHandover.observeQueue(this.queue);
     const isHolder = holder?.origin === engine.nodeId;
     lease.site.observe(holder, isHolder, this.received);
-    const [publisher] = engine.publishers;
-    if (publisher !== undefined) publisher.leasedMessageBytes = isHolder ? MAX_LEASED_MESSAGE_BYTES : Infinity;
+    engine.publishers[0]?.observeLease(isHolder, MAX_LEASED_MESSAGE_BYTES);
     if (!isHolder) return void (this.turn = undefined);
     if (this.turn?.ticket !== holder.ticket) {
       this.turn = new Turn(holder.ticket, holder.ticket === this.lastTicket + 1, lease, now);
@@ -396,7 +395,7 @@ export class LeaseProtocol implements LeaseSession {
     const fault = turn !== undefined || waiters.size > 0 ? site.findFault(now) : undefined;
     this.isLockedByCommand = fault === "locked" && running.values().some(isCommand);
     const delayMs = offers.step(now, { queue, isBlocked, allowsForwarding, isReleasing, fault });
-    if (turn !== undefined) turn.contendedSince = offers.contendedSince;
+    turn?.observeContention(offers.contendedSince);
     return delayMs;
   }
 
@@ -505,7 +504,7 @@ export class LeaseProtocol implements LeaseSession {
       this.assertGrantApplied();
       this.confirmations.recordAdmission();
       lease.admit(waiter, engine.installed.version);
-      turn.firstAdmittedAt ??= now;
+      turn.recordAdmission(now);
     }
   }
 
@@ -576,7 +575,7 @@ export class LeaseProtocol implements LeaseSession {
     if (remainingMs > 0) return remainingMs;
     const error = new OutcomeUnknownError("hold limit", "the work held the write lease for too long");
     for (const work of running) if (now >= turn.getWorkDeadline(work)) work.lost.abort(error);
-    turn.revokedInEpoch = epoch;
+    turn.recordRevocation(epoch);
     this.send({ kind: "revoke", ticket: turn.ticket });
     return Infinity;
   }

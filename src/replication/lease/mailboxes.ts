@@ -33,7 +33,7 @@ interface Entry {
 
 export class Mailboxes implements Forwarding {
   /** The ticket with which another node holds the lease, while this node could take it too. */
-  followedTicket: number | undefined;
+  private followedTicket: number | undefined;
   private readonly entries = new Set<Entry>();
   private messenger: Messenger | undefined;
   private latest: (Announcement & { readonly receivedAt: number }) | undefined;
@@ -111,6 +111,10 @@ export class Mailboxes implements Forwarding {
         this.wake("holder");
       },
     };
+  }
+
+  followHolder(ticket: number | undefined): void {
+    this.followedTicket = ticket;
   }
 
   private subscribe(entry: Entry): void {

@@ -107,7 +107,7 @@ export class Offers {
     }
     if (ownTicket !== this.ownTicket) this.contendedSince = undefined;
     this.ownTicket = ownTicket;
-    forwarding.followedTicket = isLocal || !allowsForwarding ? undefined : holder?.ticket;
+    forwarding.followHolder(isLocal || !allowsForwarding ? undefined : holder?.ticket);
     const isOffered = forwarding.offer !== undefined && holder?.use !== "exclusive";
     for (const waiter of lease.waiters) {
       const { ticket, mayForward } = waiter;

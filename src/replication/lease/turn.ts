@@ -72,4 +72,16 @@ export class Turn {
     if (work.holdLimitMs < Infinity) return Math.max(work.since, blockingSince) + work.holdLimitMs;
     return Math.max(this.work.ending.get(work)?.since ?? Infinity, blockingSince) + LATE_COMMIT_LIMIT_MS;
   }
+
+  recordAdmission(now: number): void {
+    this.firstAdmittedAt ??= now;
+  }
+
+  observeContention(since: number | undefined): void {
+    this.contendedSince = since;
+  }
+
+  recordRevocation(epoch: number): void {
+    this.revokedInEpoch = epoch;
+  }
 }

@@ -106,6 +106,27 @@ export class NodeWriteLease implements WriteLease {
     return Math.min(...this.roundTrips);
   }
 
+  /** @param isOlderCopy true if the file may again contain writes that this process has confirmed or discarded */
+  beginSession(session: LeaseSession, mayHaveRun: boolean, isOlderCopy: boolean): void {
+    this.session = session;
+    this.mayHaveUnconfirmed ??= mayHaveRun;
+    this.mayHaveUnconfirmed ||= isOlderCopy && mayHaveRun;
+  }
+
+  /** Call it when no write of the admitted work awaits its confirmation or rewind any longer. */
+  settleWork({ isRewound = false }: { readonly isRewound?: boolean } = {}): void {
+    this.mayHaveUnconfirmed = false;
+    if (isRewound) this.counters.rewinds++;
+  }
+
+  recordRevocation(ticket: number): void {
+    this.reportedRevocation = ticket;
+  }
+
+  recordWritesOutside(commits: number): void {
+    this.counters.writesOutside += commits;
+  }
+
   recordRoundTrip(sentAt: number): void {
     if (this.roundTrips.push(this.clock.now() - sentAt) > ROUND_TRIP_SAMPLES) this.roundTrips.shift();
   }

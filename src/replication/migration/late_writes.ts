@@ -56,8 +56,6 @@ interface ImageLoss extends Partial<Pick<Loss, "winner" | "loser" | "omitted">> 
 export class LateWrites {
   readonly effects: LocalEffects;
   readonly mapping: TableMapping;
-  /** Set for a receiver. */
-  sums: OwnSums | undefined;
   /** The conflicts between this node's rows and the image's. */
   readonly losses: Conflict[] = [];
   private readonly discarded: DiscardedRows;
@@ -65,7 +63,12 @@ export class LateWrites {
   private readonly lostRows = new Set<string>();
   private readonly misfits = new Map<string, Conflict>();
 
-  constructor(private readonly context: JobContext, private readonly installed: InstalledState) {
+  /** @param sums given for a receiver */
+  constructor(
+    private readonly context: JobContext,
+    private readonly installed: InstalledState,
+    readonly sums?: OwnSums,
+  ) {
     const { db, folder, request } = context;
     this.mapping = new TableMapping(db, installed, request.patterns, new ChangeFeedTable(db));
     // The mapping has set up the connection for apply, which silences the capture triggers.

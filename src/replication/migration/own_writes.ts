@@ -39,7 +39,7 @@ export type EntryKind = "unmigrated" | "repeated" | "discarded";
 export class OwnWrites {
   private readonly entries: (TakenEntries & { readonly rows?: readonly OwnRow[] | undefined })[] = [];
   private readonly rows: OwnRows[] = [];
-  private readonly sums: OwnSums;
+  readonly sums: OwnSums;
   private readonly appliedNames: AgreedSchema["names"];
   /** True if this node has only created tables, and has recorded no migration. */
   private readonly isFirstUse: boolean;
@@ -144,7 +144,6 @@ export class OwnWrites {
   /** Applies the patches, and writes what was taken. Call it once the copied tables are filled and captured. */
   restore(late: LateWrites, patched: readonly PatchedTable[]): void {
     const { context: { db, events }, kind, ids } = this;
-    late.sums = this.sums;
     for (const [shape, loser] of this.dropped) late.recordLoss(shape, { kind: "skipped", loser });
     for (const table of patched) {
       const repetition = this.mayRepeat(late, table) ? this.describeRepetition(late, table) : undefined;

@@ -150,7 +150,7 @@ function writeImage(
     kind === "repeated" ? plan.scope.union(listChangedTables({ before, after })) : plan.scope,
   );
 
-  const late = new LateWrites(context, installed);
+  const late = new LateWrites(context, installed, writes.sums);
   const patched = contents.patched.filter(({ name }) => installed.captured.has(fold(name)));
   for (const { name } of copied) late.effects.recordCopy(name);
   // An index that the application fills itself has different rows on each node.

@@ -154,7 +154,6 @@ export function renumberLostRows(context: JobContext, { snapshotPath, moved, gen
   let result: MovedRow[] = [];
   renumber(context, readPositions(snapshot).get(0)?.time ?? 0, ({ captured, schema }, moves) => {
     markResyncStarted(db);
-    moves.movesAllChildren = true;
     const tables = [...captured].filter(([, table]) => moves.canMove(table));
     for (const [name, table] of tables) {
       moves.move(table, moved.filter(([one]) => one === name).map(([, from, to]) => [BigInt(from), BigInt(to)]));
@@ -174,19 +173,24 @@ export function renumberLostRows(context: JobContext, { snapshotPath, moved, gen
     result = [...moves.formerIds].flatMap(([{ name }, ids]) =>
       Array.from(ids, ([to, from]): MovedRow => [fold(name), String(from), String(to)])
     );
-  });
+  }, { movesAllChildren: true });
   return result;
 }
 
 /** Afterwards, the counters are above the IDs that `body` has raised, so that later inserts cannot take them. */
-function renumber(context: JobContext, time: number, body: (installed: InstalledState, moves: IdMoves) => void): void {
+function renumber(
+  context: JobContext,
+  time: number,
+  body: (installed: InstalledState, moves: IdMoves) => void,
+  { movesAllChildren = false } = {},
+): void {
   const { db } = context;
   writeInJob(context, () => {
     const installed = readInstalledState(db);
     const adjustCounters = () => new IdSequences(db).install(installed.captured.values(), installed.names);
     // The origins of the newest entries can only be inferred from their old IDs.
     adjustCounters();
-    const moves = new IdMoves(db, installed);
+    const moves = new IdMoves(db, installed, movesAllChildren);
     body(installed, moves);
     moves.finish(time);
     if (moves.written.size > 0) new ChangeFeedTable(db).recordTables([...moves.written]);

@@ -171,7 +171,7 @@ export class DeleteActions {
         }
       } while (handled < orphans.length && context.now() < deadline);
     });
-    applier.conflictRecorder.mayHaveUnsent = true;
+    applier.conflictRecorder.noticeDirectRecords();
     if (rows > 0) problems.recordEvent("deleteActionsApplied", { rows });
     for (const table of kept) problems.recordEvent("deleteActionRejected", { table, reason: KEPT_REASON });
     return handled;

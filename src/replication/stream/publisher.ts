@@ -128,7 +128,7 @@ export class Publisher {
   /** Increases whenever a batch is read back, or an unfinished batch gets further than in any earlier epoch. */
   progress = 0;
   /** Limits the size of messages while other nodes take them as signs of life, unless the link has proved faster. */
-  leasedMessageBytes = Infinity;
+  private leasedMessageBytes = Infinity;
   /** The bytes read back of the unfinished batch: in the current epoch, and the most in any epoch. */
   private batchBytes = { current: 0, most: 0 };
   /** The change frames that have been sent but not read back. */
@@ -275,6 +275,10 @@ export class Publisher {
     const { stream, clock } = this.options;
     const leasedBytes = Math.max(this.leasedMessageBytes, this.capacity.getMessageBytes(clock.now()));
     return Math.min(stream.maxPayload, MAX_MESSAGE_BYTES, this.windowBytes / 2, leasedBytes);
+  }
+
+  observeLease(isHolder: boolean, maxBytes: number): void {
+    this.leasedMessageBytes = isHolder ? maxBytes : Infinity;
   }
 
   /** Sends a part, splitting it into several messages if necessary. A release may join the previous message. */

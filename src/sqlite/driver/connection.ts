@@ -154,7 +154,8 @@ class NodeSqliteDatabase implements Database {
       const db = failure.adopt(connect(this.path, { busyTimeoutMs: BUSY_TIMEOUT_MS }), (db) => db.close());
       db.exec(settings.join(";"));
       failure.move();
-      this.connection = this.walGuard.db = db;
+      this.connection = db;
+      this.walGuard.resume(db);
       for (const [name, options] of this.functionOptions) this.register(name, options);
       db.setAuthorizer(this.authorizer);
     };

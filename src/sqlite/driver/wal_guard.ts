@@ -48,7 +48,7 @@ export class ReaderWalGuard implements WalGuard {
   /** SQLite resolves symbolic links before it names the WAL. Null for an in-memory database. */
   private readonly path: string | null;
 
-  constructor(public db: DatabaseSync, private readonly checkpointWaitMs: number = CHECKPOINT_WAIT_MS) {
+  constructor(private db: DatabaseSync, private readonly checkpointWaitMs: number = CHECKPOINT_WAIT_MS) {
     this.path = db.location();
   }
 
@@ -99,6 +99,10 @@ export class ReaderWalGuard implements WalGuard {
     this.reader = undefined;
     if (reader !== undefined) closeSync(reader.walDescriptor);
     for (const connection of order) connection?.close();
+  }
+
+  resume(reopened: DatabaseSync): void {
+    this.db = reopened;
   }
 
   /** Opens the second connection once the database has a WAL. */

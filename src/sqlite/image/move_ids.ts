@@ -34,8 +34,6 @@ export type Move = readonly [from: bigint, to: bigint];
 export type MovedRow = readonly [table: string, from: string, to: string];
 
 export class IdMoves {
-  /** Set it if children without pending entries must follow too. */
-  movesAllChildren = false;
   readonly effects: LocalEffects;
   /** For each table, the first ID of each moved row by its present one. */
   readonly formerIds = new Map<Table, Map<bigint, bigint>>();
@@ -45,7 +43,12 @@ export class IdMoves {
   /** The captured tables whose rows or entries have changed. */
   readonly written = new Set<Table>();
 
-  constructor(private readonly db: Database, private readonly installed: InstalledState) {
+  /** @param movesAllChildren true if children without pending entries must follow too */
+  constructor(
+    private readonly db: Database,
+    private readonly installed: InstalledState,
+    private readonly movesAllChildren = false,
+  ) {
     this.foreignKeys = readForeignKeys(db);
     const replicated = new Set(installed.captured.keys().map(toApplicationName));
     const names = db.prepare("SELECT name FROM main.sqlite_schema WHERE type = 'table'").all().map(String);

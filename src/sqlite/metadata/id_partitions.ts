@@ -182,6 +182,10 @@ export class IdSequences {
     return this.tables.get(fold(table))?.origins;
   }
 
+  rollBackTo(previous: IdPartition | undefined): void {
+    this.partition = previous;
+  }
+
   private requestSave({ name }: Table): void {
     delete this.tables.get(fold(name))?.settled;
     this.markUnsettled([name]);

@@ -90,8 +90,8 @@ export const LEASE: readonly Mutant[] = [
     "unconfirmed leased writes forgotten",
     "a restarted holder assumes that it has unconfirmed writes",
     "replication/lease/fence",
-    "const mayHaveRun = (wasHolder || this.isFenced) && !isWithoutWork;",
-    "const mayHaveRun = false;",
+    "return (wasHolder || this.isFenced) && !isWithoutWork;",
+    "return false;",
   ),
   mutant(
     "lease released too early",

@@ -93,7 +93,7 @@ test("every node reports renumbered rows until they are dismissed, and none rest
   const source = { table: "payment", nodeId: a.id, time: 1_000 };
   store.recordRenumbering(source, new Map([[128n, 64n], [129n, 65n], [2n ** 62n, 66n]]), 256);
   store.recordRenumbering({ ...source, table: "note" }, new Map([[9n, 1n]]));
-  a.engine.applier.conflictRecorder.mayHaveUnsent = true;
+  a.engine.applier.conflictRecorder.noticeDirectRecords();
   await publishLog(pair);
   // Older versions list every other stored kind, and fail on one that they do not know.
   assert.deepEqual(pair.b.rows("SELECT DISTINCT kind FROM __marmot__conflicts"), [["check"]]);

@@ -75,7 +75,7 @@ async function startOnSlowStream() {
 
 test("a lease holder sends large messages only while its link has recently carried them quickly", async () => {
   const { stream, publisher, wait } = await startOnSlowStream();
-  publisher.leasedMessageBytes = 16 * 1024;
+  publisher.observeLease(true, 16 * 1024);
   /** Returns the size in KiB of the messages for one frame, which are acknowledged after `ms`. */
   const send = async (ms: number) => {
     stream.largest = 0;
