@@ -242,6 +242,10 @@ export class Problems {
   clearAll(): void {
     for (const condition of this.conditions.values()) condition.clear();
   }
+
+  leaveOutagesToSite(): void {
+    this.sharesBroker = true;
+  }
 }
 
 /** Returns the milliseconds that have elapsed since a wall-clock time. */

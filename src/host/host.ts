@@ -39,7 +39,7 @@ export class Host {
   /** The latest report of the proxy, if any. */
   proxyReport: ProxyReport | undefined;
   /** True if another process is waiting to continue as this node, which then does not leave. */
-  hasSuccessor = false;
+  private hasSuccessor = false;
   readonly pause: SitePause;
   readonly links: DatabaseLinks;
   /** Absent without auxiliaries. */
@@ -123,6 +123,14 @@ export class Host {
 
   get hasFailedToLeave(): boolean {
     return this.settings.ephemeral?.departure.hasFailed === true;
+  }
+
+  receiveProxyReport(report: ProxyReport): void {
+    this.proxyReport = report;
+  }
+
+  expectSuccessor(): void {
+    this.hasSuccessor = true;
   }
 
   private get layout(): SiteLayout {

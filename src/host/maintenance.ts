@@ -80,7 +80,7 @@ export class SiteMaintenance implements Maintenance {
     this.restoreLinks = this.host.links.save();
     for (const dbPath of databases) {
       this.suspended.set(dbPath, this.host.suspend(dbPath));
-      this.pause.hasSavedDatabases = true;
+      this.pause.recordDatabases("saved");
       await saveDatabase(dbPath);
     }
   }
@@ -97,7 +97,7 @@ export class SiteMaintenance implements Maintenance {
       resume();
       this.suspended.delete(dbPath);
     }
-    this.pause.hasSavedDatabases = false;
+    this.pause.recordDatabases("reinstated");
   }
 
   private async requireWorkingRelease(signal: AbortSignal): Promise<void> {

@@ -91,6 +91,10 @@ export class SitePause {
     unsubscribe();
   }
 
+  recordDatabases(event: "saved" | "reinstated"): void {
+    this.hasSavedDatabases = event === "saved";
+  }
+
   private async step(node: Node, registry: Registry): Promise<void> {
     const { id, state, used } = await MAINTENANCE_KEY.update(registry, (record) => this.answer(record, node.id));
     this.isKnown = true;

@@ -75,7 +75,8 @@ async function waitForReport(
 ): Promise<VerifyReport> {
   const { runtime, runtime: { clock }, signal } = context;
   await using progress = new VerifyProgress(context, request.table);
-  using _reporter = new ProgressReporter(runtime, () => progress.read());
+  let partial: VerifyReport | undefined;
+  using _reporter = new ProgressReporter(runtime, () => progress.read(partial));
   const verifyError = (reason: string) => new MarmotError(`Cannot compare all tables: ${reason}.`, EXIT.failure);
   const start = clock.now();
   let [requestedAt, livenessCheckedAt] = [-Infinity, start];
@@ -93,7 +94,7 @@ async function waitForReport(
       }
     } else if (report.failure !== null) throw verifyError(report.failure);
     else if (report.finished !== null) return report;
-    progress.report = report;
+    partial = report;
     if (now - livenessCheckedAt > RESEND_INTERVAL_MS) {
       if (!isRunning(place)) throw verifyError("the local node has stopped");
       livenessCheckedAt = now;

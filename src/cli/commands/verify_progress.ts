@@ -16,8 +16,6 @@ const COUNT_DELAY_MS = 500;
 const BATCH_ROWS = 16_384;
 
 export class VerifyProgress implements AsyncDisposable {
-  /** The node's latest partial report. */
-  report: VerifyReport | undefined;
   private total: number | undefined;
   private readonly stop = new AbortController();
   private readonly counting: Promise<void>;
@@ -34,8 +32,8 @@ export class VerifyProgress implements AsyncDisposable {
     });
   }
 
-  read(): Progress {
-    const { table = null, tables = 0, rows = 0 } = this.report ?? {};
+  read(latest: VerifyReport | undefined): Progress {
+    const { table = null, tables = 0, rows = 0 } = latest ?? {};
     if (table === null && tables > 0) return { task: "finishing the comparison" };
     return { task: "comparing", detail: table ?? undefined, amount: { unit: "rows", done: rows, total: this.total } };
   }

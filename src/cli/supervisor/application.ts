@@ -30,7 +30,7 @@ export class Application {
   /** True once a signal has asked the application to exit. The sender is unlikely to wait long. */
   isTerminating = false;
   /** Delays the first signal that asks the application to exit. */
-  beforeTermination: (() => Promise<void>) | undefined;
+  private beforeTermination: (() => Promise<void>) | undefined;
 
   /** @param addedEnv changes to the environment that the application inherits; undefined removes a variable */
   constructor(
@@ -80,6 +80,10 @@ export class Application {
   resume(): void {
     this.isPaused = false;
     this.resumed.ring();
+  }
+
+  delayTermination(prepare: () => Promise<void>): void {
+    this.beforeTermination = prepare;
   }
 
   private async runProcess(cancel: AbortSignal | undefined): Promise<number> {

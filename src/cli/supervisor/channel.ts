@@ -52,7 +52,7 @@ export async function openChannel(
       hasNewFiles: (question) =>
         started.host?.runningAuxiliaries.find(({ hooks }) => hooks)?.hooks?.hasNewFiles?.(question),
       onProxyReport: (report) => {
-        if (started.host !== undefined) started.host.proxyReport = report;
+        started.host?.receiveProxyReport(report);
         observer.record(report);
       },
       changeRoutes: (changes) => observer.changeRoutes(changes),

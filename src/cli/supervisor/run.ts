@@ -193,7 +193,7 @@ function closeChannelOnStop(
   drainMs: number,
 ): Replicator {
   const stop = async () => {
-    if (host !== undefined) host.hasSuccessor = channel?.hasSuccessor === true;
+    if (channel?.hasSuccessor) host?.expectSuccessor();
     await channel?.close(AbortSignal.timeout(drainMs));
     await node.stop();
   };
@@ -348,7 +348,7 @@ async function runWithApplication(
     log.error(failure.message);
     if (needsNode) failed.abort(failure);
   });
-  application.beforeTermination = () => stopServing(services, exclusive, REQUEST_GRACE_MS);
+  application.delayTermination(() => stopServing(services, exclusive, REQUEST_GRACE_MS));
   const restarter = restart ? services.restarter = new Restarter(application, proxy, exclusive, runtime) : undefined;
   const run = () => restarter?.keepRunning(failed.signal) ?? application.run(needsNode ? failed.signal : undefined);
   const code = !exclusive ? await run() : await runWhileHeld({

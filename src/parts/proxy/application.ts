@@ -35,10 +35,13 @@ class RefusedError extends HttpError {
   }
 }
 
-export class ApplicationMonitor {
-  onChange: ((previous: ApplicationState) => void) | undefined;
+export interface ApplicationHooks {
+  readonly onChange?: (previous: ApplicationState) => void;
   /** Runs once a new process has answered the probe, while requests are still held. */
-  beforeServing: (() => Promise<void>) | undefined;
+  readonly beforeServing?: () => Promise<void>;
+}
+
+export class ApplicationMonitor {
   /** The latest server error with which an unchecked process has answered the probe. */
   startError: { readonly status: number; readonly at: number } | undefined;
   /** With --restart, a process gets requests only after it has answered a probe, and until it is about to stop. */
@@ -57,7 +60,7 @@ export class ApplicationMonitor {
   private probing: { readonly done: Promise<void>; readonly since: number; connection?: Connection } | undefined;
   private readonly stopped = new AbortController();
 
-  constructor(private readonly target: HostPort, private readonly clock: Clock) {
+  constructor(private readonly target: HostPort, private readonly clock: Clock, private hooks: ApplicationHooks = {}) {
     this.startedAt = clock.now();
     if (isIP(target.host) !== 0) this.resolved = { address: target.host, until: Infinity };
   }
@@ -207,7 +210,7 @@ export class ApplicationMonitor {
     if (this.process === "unchecked") {
       this.startError = status < 500 ? undefined : { status, at: this.clock.now() };
       if (this.startError !== undefined) return this.recordFailure("down");
-      await this.beforeServing?.();
+      await this.hooks.beforeServing?.();
       if (this.process === "unchecked") this.process = "serving";
     }
     this.recordAnswer();
@@ -232,7 +235,7 @@ export class ApplicationMonitor {
   private change(state: ApplicationState): void {
     const previous = this.current;
     this.current = state;
-    if (state !== previous) this.onChange?.(previous);
+    if (state !== previous) this.hooks.onChange?.(previous);
   }
 }
 

@@ -6,7 +6,7 @@ import { LogThrottle } from "../../core/log_throttle.ts";
 import { findSequence, matchPosition } from "../../core/position.ts";
 import type { Clock, Log } from "../../core/runtime_interface.ts";
 import { setTimeoutAfterMigration } from "../../state/migration_status.ts";
-import { ApplicationMonitor } from "./application.ts";
+import { type ApplicationHooks, ApplicationMonitor } from "./application.ts";
 import { BlockingRoutes } from "./blocking_routes.ts";
 import type { Exchange } from "./exchange.ts";
 import { getField, HttpError } from "./http.ts";
@@ -45,10 +45,11 @@ export class ProxyContext {
     readonly node: ChannelClient,
     readonly clock: Clock,
     readonly log: Log,
+    hooks: ApplicationHooks & Pick<Upstream, "onResponse"> = {},
   ) {
     this.blockingRoutes = new BlockingRoutes(settings.isForwarding);
-    this.application = new ApplicationMonitor(settings.target, clock);
-    this.upstream = new Upstream(this.application, clock);
+    this.application = new ApplicationMonitor(settings.target, clock, hooks);
+    this.upstream = new Upstream(this.application, clock, hooks.onResponse);
     this.space = new SpoolSpace(settings.folder, Math.max(MIN_SPOOL_BYTES, SPOOL_BODIES * settings.maxBodyBytes));
   }
 

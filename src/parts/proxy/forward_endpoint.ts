@@ -19,8 +19,6 @@ const SENDER_TIMEOUT_MS = 15_000;
 const DRAIN_POLL_MS = 10;
 
 export class Endpoint {
-  /** Answers the `askPeers` of other proxies, and receives their answers. */
-  pages: { isWorking(origin: string): Promise<boolean>; onConfirmed(): void } | undefined;
   private state: "closed" | "open" | "draining" = "closed";
   private isAccepting = false;
   private readonly address = randomBytes(8).toString("hex");
@@ -33,6 +31,8 @@ export class Endpoint {
   constructor(
     private readonly context: Pick<ProxyContext, "node" | "clock" | "log" | "limit" | "warn">,
     private readonly accept: (tunnel: Tunnel, visitor: Visitor) => void,
+    /** Answers the `askPeers` of other proxies, and receives their answers. */
+    private readonly pages?: { isWorking(origin: string): Promise<boolean>; onConfirmed(): void },
   ) {
     context.node.onMail = (mail) => this.handleMail(mail);
   }

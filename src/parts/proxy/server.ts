@@ -100,22 +100,22 @@ export class ProxyServer {
   private silentSince: number | undefined;
 
   constructor(private readonly settings: ProxySettings, private readonly clock: Clock, private readonly log: Log) {
-    this.context = new ProxyContext(settings, new ChannelClient(settings.folder, clock), clock, log);
-    this.context.application.onChange = (previous) => this.reportApplication(previous);
+    this.context = new ProxyContext(settings, new ChannelClient(settings.folder, clock), clock, log, {
+      onChange: (previous) => this.reportApplication(previous),
+      onResponse: (exchange, head) => this.pages.recordResponse(exchange, head),
+      beforeServing: () => this.pages.checkNewProcess(),
+    });
     this.reads = new Reads(this.context);
     const fetchPage = (origin?: string) => fetchFrontPage(this.context, origin);
     this.pages = new PageHealth(this.context, fetchPage, (origin) => this.endpoint?.askPeers(origin));
-    this.context.upstream.onResponse = (exchange, head) => this.pages.recordResponse(exchange, head);
-    this.context.application.beforeServing = () => this.pages.checkNewProcess();
     if (settings.isForwarding) {
-      this.endpoint = new Endpoint(this.context, (tunnel, visitor) => this.acceptForwarded(tunnel, visitor));
-      this.endpoint.pages = {
+      this.endpoint = new Endpoint(this.context, (tunnel, visitor) => this.acceptForwarded(tunnel, visitor), {
         isWorking: async (origin) => (await fetchPage(origin)).status < 500 && !await this.findHealthProblem(),
         onConfirmed: () => {
           this.pages.recordConfirmation();
           this.updateOffer();
         },
-      };
+      });
       this.sender = new Sender(this.context, this.endpoint);
       this.standby = new StandbyRequests(this.context, this.sender, () => this.isDraining);
     }

@@ -33,14 +33,17 @@ export function isEndless(head: ResponseHead): boolean {
 }
 
 export class Upstream {
-  onResponse: ((exchange: Exchange, head: ResponseHead) => void) | undefined;
   /** Connections that can serve another read, with the most recently used one last. */
   private readonly idle: Connection[] = [];
   /** The number of idle connections that have not been used since the last `closeUnused`. */
   private unused = 0;
   private readonly openedAt = new WeakMap<Connection, number>();
 
-  constructor(private readonly application: ApplicationMonitor, private readonly clock: Clock) {}
+  constructor(
+    private readonly application: ApplicationMonitor,
+    private readonly clock: Clock,
+    readonly onResponse?: (exchange: Exchange, head: ResponseHead) => void,
+  ) {}
 
   /**
    * Sends a request on a new connection. A reused one may turn out to be closed, and then nobody knows whether the

@@ -34,8 +34,6 @@ type AuxiliaryState =
   | { readonly kind: "running" | "registered"; readonly running: RunningAuxiliary };
 
 export class AuxiliaryRunner {
-  /** The reason why the auxiliary has not reached its next state, if an operator must correct it. */
-  failure: string | undefined;
   /** True if the database came from the cluster or the backup, so that it may still be catching up. */
   wasFetched = false;
   private state: AuxiliaryState = { kind: "waiting" };
@@ -67,7 +65,7 @@ export class AuxiliaryRunner {
         throw error;
       }
       const { node, hooks } = this.state.running;
-      node.problems.sharesBroker = true;
+      node.problems.leaveOutagesToSite();
       this.lease.add({ lease: node.writeLease, hooks });
       void node.failed.then(this.site.fail);
     });

@@ -23,6 +23,8 @@ export function createSite(host: SiteHost): Site {
 export class RunningSite implements Site, LateAuxiliaries {
   readonly lease: SiteLease;
   private readonly runners: readonly AuxiliaryRunner[];
+  /** The reasons why auxiliaries have not reached their next state, if an operator must correct them. */
+  private readonly failures = new Map<AuxiliaryRunner, string>();
 
   constructor(private readonly host: SiteHost) {
     this.lease = new SiteLease(host.main.writeLease, this);
@@ -46,7 +48,7 @@ export class RunningSite implements Site, LateAuxiliaries {
   }
 
   get failure(): string | undefined {
-    return this.runners.find(({ failure }) => failure !== undefined)?.failure;
+    return this.runners.map((runner) => this.failures.get(runner)).find((failure) => failure !== undefined);
   }
 
   async startExisting(): Promise<void> {
@@ -100,16 +102,14 @@ export class RunningSite implements Site, LateAuxiliaries {
       await this.advance(runner, isRequired);
     } catch (error) {
       const isReported = error instanceof BrokerUnreachableError || error instanceof IncompleteCommandError;
-      if (!isReported && !this.host.options.signal.aborted) runner.failure = errorMessage(error);
+      if (!isReported && !this.host.options.signal.aborted) this.failures.set(runner, errorMessage(error));
     }
   }
 
   private async advance(runner: AuxiliaryRunner, isRequired: boolean): Promise<void> {
     await runner.start();
     await runner.register(isRequired);
-    if (runner.failure === undefined) return;
-    runner.failure = undefined;
-    this.host.report();
+    if (this.failures.delete(runner)) this.host.report();
   }
 
   async startCreated(): Promise<void> {

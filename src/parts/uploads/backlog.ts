@@ -19,7 +19,7 @@ const ABSENCE_TIMEOUT_MS = 30_000;
 
 export class Backlog implements Disposable {
   /** True until the first scan has ended. */
-  isStarting = true;
+  private isStarting = true;
   /** The time up to which the local changes belong to an import. */
   private importUntil = -Infinity;
   /** The nodes whose imports preceded this node's join and have not ended, and the files that they have left. */
@@ -93,6 +93,10 @@ export class Backlog implements Disposable {
     if (nodes.length === 0) return undefined;
     return `${this.awaited || "some"} uploads exist only on ${nodes.map(({ name }) => name).join(" and ")}; ` +
       "start that node, or run `marmot forget` if it is lost";
+  }
+
+  recordFirstScan(): void {
+    this.isStarting = false;
   }
 
   private async followImporters({ registry }: Broker): Promise<void> {

@@ -194,8 +194,7 @@ export class BlockExchange implements BlockHolder {
     const { clock } = this.context;
     const start = clock.now();
     const result = await transfer;
-    const isSlow = clock.now() - start > SLOW_TRANSFER_MS;
-    slots.limit = isSlow ? Math.ceil(slots.limit / 2) : Math.min(MAX_TRANSFERS, slots.limit + 1);
+    slots.recordTransfer(clock.now() - start > SLOW_TRANSFER_MS, MAX_TRANSFERS);
     return result;
   }
 }

@@ -65,6 +65,10 @@ export class Slots {
     return { [Symbol.dispose]: () => (this.used--, this.admit()) };
   }
 
+  recordTransfer(isSlow: boolean, maxLimit: number): void {
+    this.limit = isSlow ? Math.ceil(this.limit / 2) : Math.min(maxLimit, this.limit + 1);
+  }
+
   private admit(): void {
     for (; this.used < this.limit && this.waiting.length > 0; this.used++) this.waiting.shift()!();
   }

@@ -28,7 +28,7 @@ export function openDirectoryEvents(memory: SharedArrayBuffer = createSignalMemo
 
 export class DirectoryEvents {
   /** Called when `read` finds events, and when one arrives after `expectEvent`. */
-  onEvent: (() => void) | undefined;
+  private onEvent: (() => void) | undefined;
   private readonly labels = new Map<number, string>();
   private readonly wait = loadReadableWait();
   private waiting: Promise<void> | undefined;
@@ -58,6 +58,10 @@ export class DirectoryEvents {
       this.onEvent?.();
     });
     return this.waiting !== undefined;
+  }
+
+  subscribe(listener: () => void): void {
+    this.onEvent = listener;
   }
 
   private decode({ watch, mask, name }: InotifyEvent): DirectoryEvent | undefined {

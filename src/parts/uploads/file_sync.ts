@@ -115,7 +115,7 @@ export class FileSync {
     this.imports = new ImportRecords(context, node.id, this.changes, this.uncaptured);
     this.outgoing = new OutgoingFiles(context, this.changes, this.capture, this.incoming, this.undo, this.uncaptured);
     this.newFiles = new NewFiles(context, this.changes, this.outgoing, events);
-    if (events !== undefined) events.onEvent = () => this.wake();
+    events?.subscribe(() => this.wake());
     signal.addEventListener("abort", node.activity.subscribe(() => this.wake()), { once: true });
     void node.joined.then(() => this.wake());
   }
@@ -135,7 +135,7 @@ export class FileSync {
     }
     this.undo.revert(await changes.scanAtStartup(recordStart(folder)));
     await this.imports.begin();
-    backlog.isStarting = false;
+    backlog.recordFirstScan();
     this.reportBacklog();
     // A node that stops right away must not leave later ones waiting for nothing.
     if (placed.isJoining) {
@@ -152,7 +152,7 @@ export class FileSync {
     const placing = this.applyChanges().then(() => this.incoming.applyAll([...changes.backlog.keys()]));
     await Promise.race([placing, blocks.stalled.promise.then(() => clock.sleep(OFFLINE_START_MS, signal))]);
     if (this.broker !== undefined) await placing;
-    changes.onChange = (path, kind) => this.newFiles.observe(path, kind);
+    changes.subscribe((path, kind) => this.newFiles.observe(path, kind));
     node.writeLease.site.attachFiles({
       createGate: (site, options) => new FilesGate(site, options),
       storeNew: () => this.newFiles.store(),
@@ -188,11 +188,10 @@ export class FileSync {
 
   /** Call it before leased work begins. @param lost the signal that the work will pass to `captureChanges` */
   async prepareWork(lost: AbortSignal, bodyBytes = 0): Promise<void> {
-    const { lease, clock } = this.context;
     await this.undo.followRewinds();
-    if (lease.running.size === 1) {
+    if (this.context.lease.running.size === 1) {
       this.changes.readEvents();
-      this.undo.idleUntil = clock.now();
+      this.undo.recordEndOfIdle();
     }
     this.outgoing.recordWork(lost, bodyBytes);
     await this.applyChanges();

@@ -51,7 +51,7 @@ export class LocalChanges {
   readonly backlog = new Map<string, string | undefined>();
   /** The directories without a watch, which must be scanned for every confirmation. */
   readonly unwatched = new Set<string>();
-  onChange: ((path: string, kind: ChangeKind) => void) | undefined;
+  private onChange: ((path: string, kind: ChangeKind) => void) | undefined;
   private readonly changedDirectories = new Set<string>();
   private readonly unreadable = new Map<string, unknown>();
   private readonly volumes = new Map<string, string>();
@@ -206,6 +206,10 @@ export class LocalChanges {
       this.volumes.set(name, directories.locate(name).volume);
       this.changedDirectories.add(name);
     }
+  }
+
+  subscribe(listener: (path: string, kind: ChangeKind) => void): void {
+    this.onChange = listener;
   }
 
   /** The files that the file sync itself moves into place are no backlog. */

@@ -14,7 +14,7 @@ export class FileUndo {
   /** Counts the changes that were given up. Work that ran meanwhile may have made or seen one, so it must fail. */
   losses = 0;
   /** No leased work has made the changes up to this time. */
-  idleUntil = -Infinity;
+  private idleUntil = -Infinity;
   /** The skipped files that are still in place, as they were when they failed. */
   private readonly skipped = new Map<string, { readonly stats: Stats | undefined; readonly isUpload: boolean }>();
   private handledRewinds = 0;
@@ -84,6 +84,10 @@ export class FileUndo {
   /** Returns true for a replacement or deletion that a running request may have made. It waits for a confirmation. */
   mayBeRewound(path: string): boolean {
     return this.listAuthors(path).includes("request") && this.context.placed.find(path) !== undefined;
+  }
+
+  recordEndOfIdle(): void {
+    this.idleUntil = this.context.clock.now();
   }
 
   /** Returns the uses of the running work that may have changed a path. */

@@ -79,7 +79,7 @@ test("lists a broker outage at once, but warns only if it lasts or keeps recurri
   assert.deepEqual([20, 60, 1, 1, 1, 1].map(listLevels), ["info", "info,warn", "info", "info", "info", "warn"]);
   time += 10 * MINUTE_MS;
   assert.equal(listLevels(1), "info");
-  problems.sharesBroker = true;
+  problems.leaveOutagesToSite();
   assert.equal(listLevels(60), "debug,debug");
 });
 
