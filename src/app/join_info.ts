@@ -5,7 +5,7 @@ import * as v from "valibot";
 import { type Config, type ConfigOption, OPTIONS } from "../config/options.ts";
 import type { EffectiveConfig } from "../config/effective.ts";
 import { toDisplayValue } from "../config/print.ts";
-import { EXIT, MarmotError } from "../core/errors.ts";
+import { EXIT, MarmotError, unlessFailing } from "../core/errors.ts";
 import { readIfExists } from "../runtime/files.ts";
 import { findDatabase } from "../state/data_directory.ts";
 import { writeFileAtomic } from "../runtime/atomic_file.ts";
@@ -73,12 +73,8 @@ export function saveJoinInfo(folder: string, info: JoinInfo): void {
 
 /** Returns the value of --broker-addr with which the node last connected to its broker. */
 export function readPreviousBrokerAddr(folder: string): string | undefined {
-  try {
-    return v.parse(joinSchema, JSON.parse(readIfExists(join(folder, JOIN_FILE)) ?? "")).door;
-  } catch {
-    // A missing or corrupt file must not prevent the start, which recreates it.
-    return undefined;
-  }
+  // A missing or corrupt file must not prevent the start, which recreates it.
+  return unlessFailing(() => v.parse(joinSchema, JSON.parse(readIfExists(join(folder, JOIN_FILE)) ?? "")).door);
 }
 
 /**

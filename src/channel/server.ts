@@ -11,7 +11,7 @@ import {
   type WriteLease,
 } from "../core/write_lease_interface.ts";
 import type { NewFilesQuestion } from "../runtime/event_signal.ts";
-import { sqliteProblem } from "../sqlite/driver/connection.ts";
+import { unlessLocked } from "../sqlite/driver/connection.ts";
 import { Connection } from "./connection.ts";
 import { MailboxService } from "./mailbox_service.ts";
 import {
@@ -392,12 +392,7 @@ class Client {
 
 /** With a rollback journal, the read fails while the application commits, which must not fail the call. */
 function readCommits(lease: WriteLease): number {
-  try {
-    return lease.readCommitCounter();
-  } catch (error) {
-    if (sqliteProblem(error) !== "busy") throw error;
-    return UNKNOWN_COMMITS;
-  }
+  return unlessLocked(() => lease.readCommitCounter()) ?? UNKNOWN_COMMITS;
 }
 
 function toFailure(error: unknown): Failure {

@@ -1,4 +1,5 @@
 /** Parses and formats durations, sizes and addresses. */
+import { unlessFailing } from "../core/errors.ts";
 
 const DURATION_UNITS_MS = { ms: 1, s: 1000, m: 60_000, h: 3_600_000, d: 86_400_000 };
 
@@ -87,9 +88,6 @@ export function parseServerUrl(text: string, schemes?: readonly string[]): Serve
 }
 
 function decodePercent(text: string): string {
-  try {
-    return decodeURIComponent(text);
-  } catch {
-    return text; // Treat a stray percent sign as a literal.
-  }
+  // Treat a stray percent sign as a literal.
+  return unlessFailing(() => decodeURIComponent(text)) ?? text;
 }

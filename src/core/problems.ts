@@ -3,6 +3,7 @@
  * ongoing condition that affects the node, the broker, a shard or a table. An event occurs at one point in time.
  */
 import { type EventCode, EVENTS } from "./events.ts";
+import { getOrCreate } from "./maps.ts";
 import type { Clock, Log, LogFields } from "./runtime_interface.ts";
 
 /** Limits the lines that one condition logs per window, however often it recurs or changes its reason. */
@@ -189,9 +190,7 @@ export class Problems {
   condition(options: ConditionOptions): Condition {
     // SQLite table names are case-insensitive.
     const key = [options.subject, options.name, options.message].join("\n").toLowerCase();
-    const existing = this.conditions.get(key) ?? new Condition(options, this.context, this);
-    this.conditions.set(key, existing);
-    return existing;
+    return getOrCreate(this.conditions, key, () => new Condition(options, this.context, this));
   }
 
   /** Warns of the outages that have outlasted their grace period. Call it regularly. */

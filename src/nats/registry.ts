@@ -5,7 +5,7 @@ import { Kvm } from "@nats-io/kv";
 import type { Msg } from "@nats-io/transport-node";
 import type { Lease, Registry, TablePlacement } from "../core/broker_interface.ts";
 import { DEFAULT_REPLICAS } from "../core/defaults.ts";
-import { EXIT, MarmotError } from "../core/errors.ts";
+import { EXIT, MarmotError, unlessFailing } from "../core/errors.ts";
 import type { Log } from "../core/runtime_interface.ts";
 import type { NatsLink } from "./connection.ts";
 import { JETSTREAM, jetStreamCode, wrapJetStreamError } from "./errors.ts";
@@ -287,12 +287,7 @@ function placementKey(table: string): string {
 
 /** Parses a placement entry. Entries from older versions have no `home`, which then defaults to the table itself. */
 function parseAgreement(text: string, table: string): TablePlacement | undefined {
-  let value: unknown;
-  try {
-    value = JSON.parse(text);
-  } catch {
-    return undefined;
-  }
+  const value: unknown = unlessFailing(() => JSON.parse(text));
   if (typeof value !== "object" || value === null || !("placement" in value)) return undefined;
   const { placement, home = table } = value as { placement: unknown; home?: unknown };
   if ((placement !== "rows" && placement !== "whole") || typeof home !== "string") return undefined;

@@ -1,7 +1,7 @@
 /** Defines the permissions of Marmot's own files, and reads files that may not exist or may be too large. */
 import { Buffer } from "node:buffer";
 import { closeSync, constants, openSync, readFileSync, readSync } from "node:fs";
-import { errorCode } from "../core/errors.ts";
+import { errorCode, unlessFailing } from "../core/errors.ts";
 
 /** Marmot's files contain keys and rows, so only their owner has access. */
 export const PRIVATE_FILE_MODE = 0o600;
@@ -51,11 +51,7 @@ export function openUntrusted(path: string): number {
 /** Reads a JSON file that a node keeps rewriting. Returns undefined if a power failure has left it incomplete. */
 export function readReportFile<T>(path: string): T | undefined {
   const text = readIfExists(path);
-  try {
-    return text === undefined ? undefined : JSON.parse(text) as T;
-  } catch {
-    return undefined;
-  }
+  return unlessFailing(() => text === undefined ? undefined : JSON.parse(text) as T);
 }
 
 /** Lets `using` close a file descriptor. */

@@ -1,5 +1,6 @@
 /** Reads the free space of a file system before a large write. */
 import { statfsSync, type StatsFs } from "node:fs";
+import { unlessFailing } from "../core/errors.ts";
 
 export function readFreeBytes(folder: string): number {
   const stats = readStatistics(folder);
@@ -15,10 +16,6 @@ export function isNearlyFull(folder: string, minBytes: number): boolean {
 
 /** File systems without a fixed capacity report no blocks, and some have no statistics. A failed write then tells. */
 function readStatistics(folder: string): StatsFs | undefined {
-  try {
-    const stats = statfsSync(folder);
-    return stats.blocks > 0 && stats.bavail >= 0 ? stats : undefined;
-  } catch {
-    return undefined;
-  }
+  const stats = unlessFailing(() => statfsSync(folder));
+  return stats && stats.blocks > 0 && stats.bavail >= 0 ? stats : undefined;
 }

@@ -2,6 +2,7 @@
 import { readFileSync } from "node:fs";
 import { totalmem } from "node:os";
 import { join, relative } from "node:path";
+import { unlessFailing } from "../core/errors.ts";
 
 /** Between the common machine sizes of 512 MB and 1 GB. */
 const SMALL_LIMIT_BYTES = 768 * 2 ** 20;
@@ -46,10 +47,6 @@ function listGroupFolders(group: string, mountLine: string): string[] {
 }
 
 function readIfAvailable(path: string): string {
-  try {
-    return readFileSync(path, "utf8");
-  } catch {
-    // Other systems have no control groups, and a sandbox may hide them.
-    return "";
-  }
+  // Other systems have no control groups, and a sandbox may hide them.
+  return unlessFailing(() => readFileSync(path, "utf8")) ?? "";
 }

@@ -7,6 +7,7 @@
  */
 import { closeSync, fstatSync, openSync, readdirSync, readFileSync, readSync, statSync } from "node:fs";
 import process from "node:process";
+import { unlessFailing } from "../core/errors.ts";
 import type { ByteRange, FileLocks } from "./file_locks_interface.ts";
 
 const PROC_LOCKS_PATH = "/proc/locks";
@@ -48,11 +49,7 @@ class ProcLocks implements FileLocks {
   private nextRefreshAt = -Infinity;
 
   open(path: string): number | undefined {
-    try {
-      return openSync(path, "r");
-    } catch {
-      return undefined;
-    }
+    return unlessFailing(() => openSync(path, "r"));
   }
 
   close(descriptor: number): void {

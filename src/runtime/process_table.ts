@@ -1,6 +1,7 @@
 /** Reads Linux's list of processes from /proc. */
 import { readdirSync, readFileSync } from "node:fs";
 import process from "node:process";
+import { unlessFailing } from "../core/errors.ts";
 
 /** The IDs are those of the PID namespace that mounted /proc, which may be an outer one. */
 export interface ProcessEntry {
@@ -46,10 +47,6 @@ export function toLocalPid(pid: number): number {
 
 function readProcessFile(id: number | "self", name: string): string | undefined {
   if (process.platform !== "linux") return undefined;
-  try {
-    return readFileSync(`/proc/${id}/${name}`, "latin1");
-  } catch {
-    // The runtimes have different errors for a process that exits during the read.
-    return undefined;
-  }
+  // The runtimes have different errors for a process that exits during the read.
+  return unlessFailing(() => readFileSync(`/proc/${id}/${name}`, "latin1"));
 }

@@ -24,7 +24,13 @@ import { readStatusFile } from "../state/status.ts";
 import { isBrokerOutage, msSince } from "../core/problems.ts";
 import { ProgressReporter } from "../core/progress.ts";
 import type { Clock, Log } from "../core/runtime_interface.ts";
-import { BUSY_TIMEOUT_MS, openDatabase, sqliteProblem, transaction } from "../sqlite/driver/connection.ts";
+import {
+  BUSY_TIMEOUT_MS,
+  openDatabase,
+  sqliteProblem,
+  transaction,
+  unlessLocked,
+} from "../sqlite/driver/connection.ts";
 import { copyDatabase } from "../sqlite/copy/online_copy.ts";
 import { countTablesStillPending, type PendingMarks, readPendingMarks } from "../sqlite/changelog/change_log.ts";
 import { rebuildDatabase } from "../sqlite/copy/compact.ts";
@@ -314,7 +320,7 @@ async function waitFor<T>(
 ): Promise<T> {
   let result: T | undefined;
   const isDone = () => {
-    result = checkUnlessBusy(check);
+    result = unlessLocked(check);
     if (result === undefined && !isSourceRunning()) throw notRunningError(from, problem);
     return result !== undefined;
   };
@@ -361,15 +367,5 @@ function recordSourceCursors(
     transaction(copy, "IMMEDIATE", () => writeAheadPositions(copy, source));
   } finally {
     copy.close();
-  }
-}
-
-/** Runs `check`, returning undefined if the database is locked so that the caller polls again. */
-function checkUnlessBusy<T>(check: () => T): T | undefined {
-  try {
-    return check();
-  } catch (error) {
-    if (sqliteProblem(error) === "busy") return undefined;
-    throw error;
   }
 }

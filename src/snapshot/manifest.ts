@@ -1,6 +1,6 @@
 /** Defines the snapshot manifest and the layout of snapshots in a store. */
 import { createHash } from "node:crypto";
-import { EXIT, MarmotError } from "../core/errors.ts";
+import { EXIT, MarmotError, unlessFailing } from "../core/errors.ts";
 import type { Store } from "../core/store_interface.ts";
 import type { TableState } from "../sqlite/copy/table_states.ts";
 import { CHANGED_PATHS_TABLE } from "../core/table_filter.ts";
@@ -208,11 +208,7 @@ function encodeJson(value: unknown): Uint8Array {
 
 /** Parses JSON. Returns undefined if the data is invalid. */
 function decodeJson<T>(data: Uint8Array): T | undefined {
-  try {
-    return JSON.parse(new TextDecoder().decode(data));
-  } catch {
-    return undefined;
-  }
+  return unlessFailing(() => JSON.parse(new TextDecoder().decode(data)));
 }
 
 /** Stored as JSON in segments and manifests. It is read after their content, so it covers all that they depend on. */

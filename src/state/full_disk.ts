@@ -1,5 +1,6 @@
 /** Detects a full disk from outside the node, which cannot write the problem to its status file. */
-import { statfsSync, type StatsFs } from "node:fs";
+import { statfsSync } from "node:fs";
+import { unlessFailing } from "../core/errors.ts";
 import type { NodePlace } from "./data_directory.ts";
 
 /** Too little for a typical transaction. */
@@ -15,13 +16,9 @@ export function findFullDisk({ dbPath, folder }: NodePlace): string | undefined 
 }
 
 function describeShortage(path: string): string | undefined {
-  let stats: StatsFs;
-  try {
-    stats = statfsSync(path);
-  } catch {
-    // The data directory does not exist yet, or the file system has no statistics. Neither indicates a full disk.
-    return undefined;
-  }
+  const stats = unlessFailing(() => statfsSync(path));
+  // The data directory does not exist yet, or the file system has no statistics. Neither indicates a full disk.
+  if (stats === undefined) return undefined;
   // File systems without a fixed capacity report totals of zero.
   const { blocks, bavail, bsize, files, ffree } = stats;
   if (blocks > 0 && bavail >= 0 && bavail * bsize < MIN_FREE_BYTES) return `${bavail * bsize} bytes free`;

@@ -2,6 +2,7 @@
 import { createHash } from "node:crypto";
 import { readFileSync, statSync } from "node:fs";
 import { uptime } from "node:os";
+import { unlessFailing } from "../core/errors.ts";
 import { formatLeaseHolder, lockFilePath, type NodePlace } from "./data_directory.ts";
 
 const BOOT_ID_FILE = "/proc/sys/kernel/random/boot_id";
@@ -25,10 +26,7 @@ export function identifyLockHolder(place: NodePlace): string {
  * crash more cautious: for example, it waits for the lease to expire.
  */
 export function identifyBoot(): string {
-  try {
-    return readFileSync(BOOT_ID_FILE, "utf8");
-  } catch {
-    // Only Linux has a boot ID, and a sandbox may hide it.
-    return String(Math.round((Date.now() - uptime() * 1_000) / BOOT_TIME_RESOLUTION_MS));
-  }
+  // Only Linux has a boot ID, and a sandbox may hide it.
+  return unlessFailing(() => readFileSync(BOOT_ID_FILE, "utf8")) ??
+    String(Math.round((Date.now() - uptime() * 1_000) / BOOT_TIME_RESOLUTION_MS));
 }

@@ -3,6 +3,7 @@
  * the table rejects a row. All later changes to the table are parked too, which preserves their order.
  */
 import type { Database } from "../../core/database_interface.ts";
+import { getOrCreate } from "../../core/maps.ts";
 import type { ProblemCode } from "../../core/problems.ts";
 import { CONFLICT_SHAPE } from "../../sqlite/metadata/conflicts.ts";
 import { type ParkedBatch, ParkedChangeStore, type ParkedTable } from "../../sqlite/metadata/parked_changes.ts";
@@ -212,8 +213,7 @@ export class ParkedTables {
 
   private applyBatches(name: string, batches: readonly ParkedBatch[], runTransaction: TransactionRunner): boolean {
     const localLookahead = this.getLocalLookahead(name, batches[0]!);
-    const conflicts = this.conflicts.get(name) ?? new ParkedConflicts(this.store, name, this.mapping);
-    this.conflicts.set(name, conflicts);
+    const conflicts = getOrCreate(this.conflicts, name, () => new ParkedConflicts(this.store, name, this.mapping));
     if (localLookahead?.step() === false || !conflicts.step()) return true;
     try {
       return this.tryApplyBatches(name, batches, runTransaction, { localLookahead, conflicts });
@@ -251,9 +251,7 @@ export class ParkedTables {
   }
 
   private getLookahead(name: string): ParkedLookahead {
-    const lookahead = this.lookahead.get(name) ?? new ParkedLookahead(this.store, name, this.mapping);
-    this.lookahead.set(name, lookahead);
-    return lookahead;
+    return getOrCreate(this.lookahead, name, () => new ParkedLookahead(this.store, name, this.mapping));
   }
 
   private tryApplyBatches(

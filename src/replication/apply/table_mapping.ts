@@ -1,6 +1,7 @@
 /**
  * Maps the origin's table and columns to the local schema, and decides whether changes are written, skipped or parked.
  */
+import { getOrCreate } from "../../core/maps.ts";
 import { markReplaced } from "../../sqlite/metadata/pending_migration.ts";
 import {
   type Change,
@@ -247,9 +248,7 @@ export class TableMapping {
     const key = `${originSchemaKnown}\n${shape.table}\n${shape.fingerprint}\n${shape.affinities.join()}\n${
       shape.columns.join("\n")
     }`;
-    let target = this.targets.get(key);
-    if (target === undefined) this.targets.set(key, target = this.computeTarget(shape, originSchemaKnown));
-    return target;
+    return getOrCreate(this.targets, key, () => this.computeTarget(shape, originSchemaKnown));
   }
 
   /**

@@ -1,5 +1,6 @@
 /** Detects other connections' commits, schema changes and replacement of the database file, and schedules scans. */
 import type { Database, Statement } from "../../core/database_interface.ts";
+import { unlessFailing } from "../../core/errors.ts";
 import type { OpenTransactions, Runtime } from "../../core/runtime_interface.ts";
 import { timeUntilTick } from "../../core/ticks.ts";
 import type { LastCommits } from "../../sqlite/driver/checkpoint.ts";
@@ -177,11 +178,7 @@ export class CommitWatcher {
    */
   hasOrphanedWal(): boolean {
     if (!isReplaced(this.db)) return false;
-    try {
-      return Number(this.dataVersion.get()![0]) === this.versionAtFileCheck;
-    } catch {
-      return false;
-    }
+    return unlessFailing(() => Number(this.dataVersion.get()![0]) === this.versionAtFileCheck) ?? false;
   }
 
   /**

@@ -2,7 +2,7 @@
  * Detects that the application cannot complete writes on this node. Unlike an obstacle, a fault refuses no work, because
  * that may be what frees the disk. It only makes the node give way to others; see offers.ts.
  */
-import { sqliteProblem } from "../../sqlite/driver/connection.ts";
+import { unlessLocked } from "../../sqlite/driver/connection.ts";
 
 export const FAULT_CHECK_MS = 250;
 /** A transaction that lasts longer makes other requests wait inside the application, where they can only time out. */
@@ -45,11 +45,6 @@ export class WriteFaults {
 
   /** With a rollback journal, a writer can also keep readers out. */
   private readVersion(): number | undefined {
-    try {
-      return this.probes.readDataVersion();
-    } catch (error) {
-      if (sqliteProblem(error) !== "busy") throw error;
-      return undefined;
-    }
+    return unlessLocked(() => this.probes.readDataVersion());
   }
 }

@@ -2,7 +2,8 @@
  * Determines which columns an application could drop. The capture triggers need extra SQL for these columns; see
  * changelog/triggers.ts.
  */
-import { isStatementRejected, openDatabase } from "../driver/connection.ts";
+import { getOrCreate } from "../../core/maps.ts";
+import { openDatabase, unlessRejected } from "../driver/connection.ts";
 import { splitFirstList, stripComments } from "./sql_scanner.ts";
 import { fold, id, unquote } from "../driver/quote.ts";
 import { PREFIX, type Table } from "./introspect.ts";
@@ -19,9 +20,7 @@ const cache = new Map<string, ReadonlySet<string>>();
  * are ignored, because the application can drop them first.
  */
 export function findDroppableColumns(table: Table): ReadonlySet<string> {
-  let columns = cache.get(table.sql);
-  if (columns === undefined) cache.set(table.sql, columns = computeDroppableColumns(table));
-  return columns;
+  return getOrCreate(cache, table.sql, () => computeDroppableColumns(table));
 }
 
 function computeDroppableColumns(table: Table): ReadonlySet<string> {
@@ -53,15 +52,7 @@ export function splitDefinitions(sql: string): string[] {
 function tryDroppingColumns(table: Table, columns: readonly string[]): string[] {
   const copy = openDatabase(":memory:");
   try {
-    const fails = (sql: string) => {
-      try {
-        copy.prepare(sql).run();
-        return false;
-      } catch (error) {
-        if (!isStatementRejected(error)) throw error;
-        return true;
-      }
-    };
+    const fails = (sql: string) => unlessRejected(() => copy.prepare(sql).run()) === undefined;
     // A table's only column cannot be dropped, but the application could add another column first.
     const addSpareColumn = `ALTER TABLE ${id(table.name)} ADD COLUMN ${id(PREFIX)}`;
     // The definition may use an application-defined function or collation. Treat every column as droppable.

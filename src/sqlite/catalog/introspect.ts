@@ -3,7 +3,7 @@ import { createHash } from "node:crypto";
 import { NO_AFFINITY } from "../../wire/change.ts";
 import type { Database, Statement } from "../../core/database_interface.ts";
 import { determineAffinity } from "./affinity.ts";
-import { isStatementRejected } from "../driver/connection.ts";
+import { unlessRejected } from "../driver/connection.ts";
 import { parseGeneratedExpressions, parseIndexSql, stripComments } from "./sql_scanner.ts";
 import { fold, id, knownCollate, quoteString } from "../driver/quote.ts";
 import type { TextEncoding } from "../driver/values.ts";
@@ -404,13 +404,7 @@ function defaultExpression(sql: string | null): string {
 /** Returns the expression, or "NULL" if it does not compile because it calls an application-defined function. */
 function compilableOrNull(db: Database, sql: string): string {
   if (!sql.includes("(")) return sql;
-  try {
-    db.prepare(`SELECT (${sql})`);
-    return sql;
-  } catch (error) {
-    if (!isStatementRejected(error)) throw error;
-    return "NULL";
-  }
+  return unlessRejected(() => db.prepare(`SELECT (${sql})`)) === undefined ? "NULL" : sql;
 }
 
 const DEFAULT_KEYWORDS = /^(NULL|TRUE|FALSE|CURRENT_TIME|CURRENT_DATE|CURRENT_TIMESTAMP)$/i;

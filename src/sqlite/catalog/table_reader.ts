@@ -1,5 +1,6 @@
 /** Reads a table's rows in batches, either in full or by key range, and looks up single rows by key. */
 import type { Database, DriverValue, Row, Statement } from "../../core/database_interface.ts";
+import { getOrCreate } from "../../core/maps.ts";
 import { estimateBytes, type SqlValue } from "../../wire/change.ts";
 import { id, LIMIT } from "../driver/quote.ts";
 import type { Table } from "./introspect.ts";
@@ -204,13 +205,11 @@ export class RowFinder {
     if (this.copies !== undefined) return this.copies.read(key);
     const { name, columns, key: names, keyCollates } = this.table;
     const placeholders = key.map((value) => placeholder(value, this.encoding));
-    let statement = this.statements.get(placeholders.join());
-    if (statement === undefined) {
+    const statement = getOrCreate(this.statements, placeholders.join(), () => {
       const terms = names.map((column, i) => `${id(column)}${keyCollates[i]!} IS ${placeholders[i]}`).join(" AND ");
       const selectList = exactColumns(columns.map((column) => `t.${id(column)}`));
-      statement = this.db.prepare(`SELECT ${selectList} FROM main.${id(name)} AS t WHERE ${terms}`);
-      this.statements.set(placeholders.join(), statement);
-    }
+      return this.db.prepare(`SELECT ${selectList} FROM main.${id(name)} AS t WHERE ${terms}`);
+    });
     const row = statement.get(...key.map((value) => toDriver(value, this.encoding)));
     return row === undefined ? undefined : readExact(row, 0, columns.length, this.encoding);
   }

@@ -2,7 +2,7 @@
 import type { SqlValue } from "../../wire/change.ts";
 import type { Database, Statement } from "../../core/database_interface.ts";
 import { canonicalKey } from "../../wire/row_key.ts";
-import { isStatementRejected } from "../driver/connection.ts";
+import { unlessRejected } from "../driver/connection.ts";
 import { findTopLevel } from "./sql_scanner.ts";
 import { COLUMNS_TABLE } from "./internal_tables.ts";
 import { fold, id } from "../driver/quote.ts";
@@ -87,7 +87,7 @@ export class UniqueProbe {
     this.loadRow(row);
     const found = new Map<string, UniqueConflict>();
     this.conflictQueries.forEach((query, constraint) => {
-      for (const values of ignoreRowErrors(() => query.all()) ?? []) {
+      for (const values of unlessRejected(() => query.all()) ?? []) {
         const key = readExact(values, 0, this.table.key.length, this.encoding);
         const name = canonicalKey(key, this.table.collations);
         const conflict = found.get(name) ?? { key, constraints: [], rowids: [] };
@@ -104,12 +104,16 @@ export class UniqueProbe {
   uniqueValues(row: readonly (SqlValue | undefined)[]): (readonly SqlValue[] | undefined)[] {
     this.loadRow(row);
     return this.table.uniques.map(({ terms }, index) => {
-      const found = ignoreRowErrors(() => this.values[index]!.get());
+      const found = unlessRejected(() => this.values[index]!.get());
       return found === undefined ? undefined : readExact(found, 0, terms.length, this.encoding);
     });
   }
 
-  /** Replaces the probe row. Columns that are undefined in `row` get their fill value or default. */
+  /**
+   * Replaces the probe row. Columns that are undefined in `row` get their fill value or default.
+   * A remote row may violate a local CHECK or NOT NULL constraint or make an index expression fail. It then has no UNIQUE
+   * values. The error surfaces when the row is written, and is irrelevant if a later change has corrected the row.
+   */
   private loadRow(row: readonly (SqlValue | undefined)[]): void {
     this.db.exec(`DELETE FROM ${this.name}`);
     const isCount = (column: number) => column === 0 && isCounted(this.table);
@@ -122,20 +126,6 @@ export class UniqueProbe {
       [...placeholders, ...filled.sql].join(", ")
     })`;
     const insert = this.db.prepare(insertSql);
-    ignoreRowErrors(() => insert.run(...values.map((value) => toDriver(value, this.encoding))));
-  }
-}
-
-/**
- * Runs `compute` and returns undefined if SQLite rejects the row. A remote row may violate a local CHECK or NOT NULL
- * constraint or make an index expression fail. It then has no UNIQUE values. The error surfaces when the row is
- * written, and is irrelevant if a later change has corrected the row.
- */
-function ignoreRowErrors<T>(compute: () => T): T | undefined {
-  try {
-    return compute();
-  } catch (error) {
-    if (!isStatementRejected(error)) throw error;
-    return undefined;
+    unlessRejected(() => insert.run(...values.map((value) => toDriver(value, this.encoding))));
   }
 }

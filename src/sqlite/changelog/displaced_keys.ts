@@ -5,7 +5,7 @@ import { isCounted } from "../../wire/counted_rows.ts";
 import { canonicalKey } from "../../wire/row_key.ts";
 import { createUniqueColumnTest, type Table, type UniqueConstraint } from "../catalog/introspect.ts";
 import { disableChecks, stripComments } from "../catalog/sql_scanner.ts";
-import { isStatementRejected } from "../driver/connection.ts";
+import { unlessRejected } from "../driver/connection.ts";
 import { id } from "../driver/quote.ts";
 import { exactColumns, readExact, type TextEncoding } from "../driver/values.ts";
 import { UniqueProbe } from "../catalog/unique_probe.ts";
@@ -61,10 +61,5 @@ function listInputColumns({ uniques, columns, key, sql }: Table): string[] {
 export function createProbe(db: Database, table: Table, encoding: TextEncoding): UniqueProbe | undefined {
   // A stub would stay on the connection, and give wrong values to the tables that it writes next.
   const policy = { withStubs: <T>(compile: () => T) => compile() };
-  try {
-    return new UniqueProbe(db, { ...table, sql: disableChecks(table.sql) }, policy, encoding);
-  } catch (error) {
-    if (!isStatementRejected(error)) throw error;
-    return undefined;
-  }
+  return unlessRejected(() => new UniqueProbe(db, { ...table, sql: disableChecks(table.sql) }, policy, encoding));
 }

@@ -1,5 +1,6 @@
 /** Appends change log entries for rows that were written without firing the capture triggers. */
 import type { Database, Statement } from "../../core/database_interface.ts";
+import { getOrCreate } from "../../core/maps.ts";
 import { OP_DELETE, type SqlValue } from "../../wire/change.ts";
 import { id } from "../driver/quote.ts";
 import type { Table } from "../catalog/introspect.ts";
@@ -22,13 +23,11 @@ export class EntryWriter {
     const { columns, key } = this.table;
     const placeholders = values.map((value: SqlValue) => placeholder(value, this.encoding));
     const cacheKey = `${op === OP_DELETE}${placeholders.join()}`;
-    let statement = this.statements.get(cacheKey);
-    if (statement === undefined) {
+    const statement = getOrCreate(this.statements, cacheKey, () => {
       const names = (op === OP_DELETE ? key : columns).map((column) => id(valueColumn(column)));
       const log = id(logName(this.table.name));
-      statement = this.db.prepare(`INSERT INTO ${log}(op, ${names.join(", ")}) VALUES (?, ${placeholders.join(", ")})`);
-      this.statements.set(cacheKey, statement);
-    }
+      return this.db.prepare(`INSERT INTO ${log}(op, ${names.join(", ")}) VALUES (?, ${placeholders.join(", ")})`);
+    });
     statement.run(BigInt(op), ...values.map((value) => toDriver(value, this.encoding)));
   }
 }

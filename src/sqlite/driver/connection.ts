@@ -328,6 +328,26 @@ export function isStatementRejected(error: unknown): error is Error {
   return isSqliteError && sqliteProblem(error) === "other";
 }
 
+/** Returns undefined if SQLite rejects a statement of `action`. */
+export function unlessRejected<T>(action: () => T): T | undefined {
+  try {
+    return action();
+  } catch (error) {
+    if (!isStatementRejected(error)) throw error;
+    return undefined;
+  }
+}
+
+/** Returns undefined if `action` finds the database locked. */
+export function unlessLocked<T>(action: () => T): T | undefined {
+  try {
+    return action();
+  } catch (error) {
+    if (sqliteProblem(error) !== "busy") throw error;
+    return undefined;
+  }
+}
+
 /** Returns a user-facing explanation of why a row could not be written. */
 export function describeWriteError(error: Error): string {
   if ((error as { errcode?: unknown }).errcode !== SQLITE_CORRUPT_VTAB) return error.message;

@@ -3,6 +3,7 @@
  * notice this and would continue to use its cached pages.
  */
 import type { Database } from "../../core/database_interface.ts";
+import { unlessFailing } from "../../core/errors.ts";
 import { openDatabase } from "./connection.ts";
 import { clearPageCache, journalMode, prepareDataVersion } from "./pragmas.ts";
 
@@ -58,10 +59,6 @@ export class DatabaseFile {
 
   /** Returns true if this connection is in WAL mode, or if the check fails because the file is incomplete. */
   private isInWalMode(): boolean {
-    try {
-      return journalMode(this.db) === "wal";
-    } catch {
-      return true;
-    }
+    return unlessFailing(() => journalMode(this.db) === "wal") ?? true;
   }
 }

@@ -12,6 +12,7 @@ import { closeSync, existsSync, fstatSync, fsyncSync, openSync, readSync } from 
 import process from "node:process";
 import { DatabaseSync, type StatementSync } from "node:sqlite";
 import type { WalGuard } from "../../core/database_interface.ts";
+import { unlessFailing } from "../../core/errors.ts";
 import { statQuickly } from "../../runtime/statx.ts";
 
 /** The two salt values in the WAL header, which change on every reset. See sqlite.org/fileformat.html#walformat. */
@@ -137,11 +138,7 @@ export class ReaderWalGuard implements WalGuard {
 
   /** Tests the checkpoint lock. The guard's read transaction keeps this checkpoint from copying anything. */
   private mayCheckpointBeRunning(): boolean {
-    try {
-      return this.db.prepare("PRAGMA main.wal_checkpoint(PASSIVE)").get()?.busy !== 0;
-    } catch {
-      // The transaction has ended, so it must not appear to fail. A lasting error recurs on the next statement.
-      return true;
-    }
+    // The transaction has ended, so it must not appear to fail. A lasting error recurs on the next statement.
+    return unlessFailing(() => this.db.prepare("PRAGMA main.wal_checkpoint(PASSIVE)").get()?.busy !== 0) ?? true;
   }
 }

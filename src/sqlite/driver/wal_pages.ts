@@ -3,7 +3,7 @@
  * described at sqlite.org/fileformat.html#walformat.
  */
 import type { Database, Statement, WalGuard } from "../../core/database_interface.ts";
-import { sqliteProblem, sqliteVersion } from "./connection.ts";
+import { sqliteVersion, unlessLocked } from "./connection.ts";
 import { prepareCheckpoint } from "./pragmas.ts";
 
 const WAL_HEADER_BYTES = 32;
@@ -42,13 +42,10 @@ export class WalPages {
     const salt = this.readSalt();
     if (salt === undefined) return undefined;
     const pageBytes = this.view.getUint32(WAL_PAGE_SIZE_OFFSET);
-    try {
+    return unlessLocked(() => {
       const frames = Number(this.noopCheckpoint.get()![1]);
       return frames < 0 ? undefined : { salt, pageBytes, frames };
-    } catch (error) {
-      if (sqliteProblem(error) !== "busy") throw error;
-      return undefined;
-    }
+    });
   }
 
   /**

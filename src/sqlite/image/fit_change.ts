@@ -4,7 +4,7 @@ import type { SqlValue } from "../../wire/change.ts";
 import type { Table } from "../catalog/introspect.ts";
 import { listStoredColumns } from "../catalog/keyless_tables.ts";
 import { buildFillValues } from "../catalog/unique_probe.ts";
-import { isStatementRejected } from "../driver/connection.ts";
+import { unlessRejected } from "../driver/connection.ts";
 import { fold, id } from "../driver/quote.ts";
 import { placeholder, type TextEncoding, toDriver } from "../driver/values.ts";
 
@@ -47,13 +47,10 @@ export function fitChange(db: Database, table: Table, encoding: TextEncoding, ch
     const placeholders = [...values.map(([, value]) => placeholder(value, encoding)), ...filled.sql];
     return run(`INSERT OR ABORT INTO ${name}(${names.map(id)}) VALUES (${placeholders})`, values);
   };
-  try {
+  return unlessRejected(() => {
     if (op === "delete") return run(`DELETE FROM ${name} WHERE ${isRow}`, where);
     return (op !== "insert" && (values.length === 0 || update())) || (op !== "update" && insert());
-  } catch (error) {
-    if (isStatementRejected(error)) return false;
-    throw error;
-  }
+  }) ?? false;
 }
 
 /** Returns false, with nothing changed, if any of the changes does not fit. */

@@ -2,6 +2,7 @@
  * Records every table, column, affinity and fingerprint that this node has had, so that changes made under an earlier
  * schema can be mapped to the current one.
  */
+import { getOrCreate } from "../../core/maps.ts";
 import type { TableShape } from "../../wire/change.ts";
 import type { Database, Statement } from "../../core/database_interface.ts";
 import { typeForAffinity } from "../catalog/affinity.ts";
@@ -402,12 +403,6 @@ export class SchemaHistory {
   private getFingerprints(table: string): Map<string, readonly string[] | null> {
     return getOrCreate(this.fingerprints, fold(table), () => new Map<string, readonly string[] | null>());
   }
-}
-
-function getOrCreate<K, V>(map: Map<K, V>, key: K, create: () => V): V {
-  let value = map.get(key);
-  if (value === undefined) map.set(key, value = create());
-  return value;
 }
 
 /** Returns the case-folded names of the tables that this node has dropped and has not created again. */

@@ -1,5 +1,6 @@
 /** Compares a virtual table with its mirror, and copies rows in either direction. Values never leave SQLite. */
 import type { Database, Statement } from "../../core/database_interface.ts";
+import { getOrCreate } from "../../core/maps.ts";
 import { OP_DELETE, OP_INSERT, OP_UPDATE } from "../../wire/change.ts";
 import { logName, valueColumn } from "../changelog/triggers.ts";
 import { id } from "../driver/quote.ts";
@@ -150,8 +151,6 @@ export class MirrorTable {
   }
 
   private prepare(sql: string): Statement {
-    let statement = this.statements.get(sql);
-    if (statement === undefined) this.statements.set(sql, statement = this.db.prepare(sql));
-    return statement;
+    return getOrCreate(this.statements, sql, () => this.db.prepare(sql));
   }
 }

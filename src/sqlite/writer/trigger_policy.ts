@@ -9,6 +9,7 @@
 import { constants } from "node:sqlite";
 import { errorMessage } from "../../core/errors.ts";
 import type { Database } from "../../core/database_interface.ts";
+import { getOrCreate } from "../../core/maps.ts";
 import { isStatementRejected } from "../driver/connection.ts";
 import { editSchemaTable } from "../driver/pragmas.ts";
 import { parseGeneratedExpressions, parseIndexSql } from "../catalog/sql_scanner.ts";
@@ -120,9 +121,7 @@ export class TriggerPolicy {
    * TEMP triggers.
    */
   getTablePolicy(table: Table): TablePolicy {
-    let policy = this.policies.get(fold(table.name));
-    if (policy === undefined) this.policies.set(fold(table.name), policy = this.analyzeTable(table));
-    return policy;
+    return getOrCreate(this.policies, fold(table.name), () => this.analyzeTable(table));
   }
 
   private authorize(action: number, first: string | null, second: string | null, trigger: string | null): number {
@@ -394,9 +393,7 @@ function buildProbeStatements(table: Table): string[] {
 const STUBS = new WeakMap<Database, Set<string>>();
 
 function getStubs(db: Database): Set<string> {
-  let stubs = STUBS.get(db);
-  if (stubs === undefined) STUBS.set(db, stubs = new Set());
-  return stubs;
+  return getOrCreate(STUBS, db, () => new Set());
 }
 
 /** Returns true if an SQL expression calls the named function. */

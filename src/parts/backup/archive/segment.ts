@@ -6,6 +6,7 @@
 import { createHash } from "node:crypto";
 import { constants, zstdCompressSync, zstdDecompressSync } from "node:zlib";
 import type { StreamMessage } from "../../../core/change_stream_interface.ts";
+import { unlessFailing } from "../../../core/errors.ts";
 import { ByteReader, ByteWriter } from "../../../wire/bytes.ts";
 import { sha256Hex, type SiteMark } from "../../../snapshot/manifest.ts";
 
@@ -160,9 +161,5 @@ export function decodeSegment(data: Uint8Array): Segment | string | undefined {
 
 function decompress(compressed: Uint8Array, length: number): Uint8Array | undefined {
   if (!Number.isSafeInteger(length) || length < 0 || length > MAX_CONTENT_BYTES) return undefined;
-  try {
-    return zstdDecompressSync(compressed, { maxOutputLength: length });
-  } catch {
-    return undefined;
-  }
+  return unlessFailing(() => zstdDecompressSync(compressed, { maxOutputLength: length }));
 }

@@ -4,7 +4,7 @@
  */
 import { randomUUID } from "node:crypto";
 import { constants, zstdCompressSync, zstdDecompressSync } from "node:zlib";
-import { EXIT, MarmotError } from "../../../core/errors.ts";
+import { EXIT, MarmotError, unlessFailing } from "../../../core/errors.ts";
 import type { Store } from "../../../core/store_interface.ts";
 import { digestOf } from "../../uploads/block_store.ts";
 import { forEachChunk } from "../../../snapshot/chunks.ts";
@@ -88,7 +88,7 @@ export class StoredBlocks {
     const { store, signal } = this;
     for await (const name of this.listCopies(digest)) {
       const stored = await store.get(locate(name), signal);
-      const data = stored && decompress(stored);
+      const data = stored && unlessFailing(() => zstdDecompressSync(stored));
       if (data !== undefined && digestOf(data) === digest) return data;
     }
     return undefined;
@@ -171,7 +171,7 @@ export class StoredBlocks {
   private async readList(name: string): Promise<string[]> {
     const stored = await this.store.get(name, this.signal);
     if (stored === undefined) return [];
-    const text = new TextDecoder().decode(decompress(stored));
+    const text = new TextDecoder().decode(unlessFailing(() => zstdDecompressSync(stored)));
     if (text.endsWith("]")) return JSON.parse(text);
     const remedy = name.startsWith(REMOVALS_DIRECTORY) ? "Delete it." : "No uploads are pruned until it has expired.";
     throw new MarmotError(`Cannot read ${name} in ${this.store.description}: it is damaged. ${remedy}`, EXIT.refused);
@@ -180,13 +180,4 @@ export class StoredBlocks {
 
 function compress(data: Uint8Array): Uint8Array {
   return zstdCompressSync(data, { params: { [constants.ZSTD_c_checksumFlag]: 1 } });
-}
-
-/** Returns undefined if the data is damaged. */
-function decompress(data: Uint8Array): Uint8Array | undefined {
-  try {
-    return zstdDecompressSync(data);
-  } catch {
-    return undefined;
-  }
 }

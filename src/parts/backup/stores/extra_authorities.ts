@@ -1,5 +1,6 @@
 /** Makes `fetch` trust the private CAs that the environment names. The runtimes each honor different variables. */
 import { env, versions } from "node:process";
+import { unlessFailing } from "../../../core/errors.ts";
 import { readOptionFile } from "../../../runtime/files.ts";
 
 const VARIABLES = ["NODE_EXTRA_CA_CERTS", "AWS_CA_BUNDLE", "SSL_CERT_FILE"];
@@ -19,10 +20,6 @@ async function createOptions(certificates: string[]): Promise<object> {
 }
 
 function readCertificates(path: string | undefined): string[] {
-  try {
-    return path ? readOptionFile(path).toString().match(CERTIFICATE) ?? [] : [];
-  } catch {
-    // The variable may be meant for another program. If the CA is needed, the request fails and names the variable.
-    return [];
-  }
+  // The variable may be meant for another program. If the CA is needed, the request fails and names the variable.
+  return unlessFailing(() => path ? readOptionFile(path).toString().match(CERTIFICATE) ?? [] : []) ?? [];
 }

@@ -6,6 +6,7 @@ import { Buffer } from "node:buffer";
 import { randomBytes, scrypt } from "node:crypto";
 import { chacha20poly1305 } from "@noble/ciphers/chacha.js";
 import { Decrypter, Encrypter, Stanza } from "age-encryption";
+import { unlessFailing } from "../../../core/errors.ts";
 
 const SALT_LABEL = "age-encryption.org/v1/scrypt";
 const SALT_BYTES = 16;
@@ -45,11 +46,7 @@ async function unwrapFileKey([stanza, ...others]: readonly Stanza[], passphrase:
     throw new Error("the header is not that of a file encrypted with a passphrase");
   }
   const cipher = await deriveCipher(passphrase, Buffer.from(salt, "base64"), Number(workFactor));
-  try {
-    return cipher.decrypt(stanza.body);
-  } catch {
-    return null;
-  }
+  return unlessFailing(() => cipher.decrypt(stanza.body)) ?? null;
 }
 
 async function deriveCipher(passphrase: string, salt: Uint8Array, workFactor: number) {
