@@ -245,27 +245,23 @@ function prepareCopy(
   isSourceRunning: boolean,
   { from, isStep }: Pick<CloneOptions, "from" | "isStep">,
 ): PendingMarks | undefined {
-  const copy = openDatabase(path);
-  try {
-    if (isStep) configureTemporaryCopy(copy);
-    return transaction(copy, "IMMEDIATE", () => {
-      if (readPartiallyAppliedShards(copy).length > 0) return undefined;
-      upgradeInternalTables(copy);
-      const isUninstalled = isSourceRunning && mayCopyMigrations(copy) &&
-        Number(readMetadata(copy, "schema")) < version;
-      if (isUninstalled || isInMigration(copy)) return undefined;
-      const marks = readPendingMarks(copy, version);
-      // The source publishes these rows. In the copy, they would count as writes of the new node.
-      for (const { mirror, rowids } of findUncapturedRows(copy)) {
-        if (!isSourceRunning) throw notRunningError(from, `changes to ${mirror.table.name} have not been published`);
-        mirror.revert(rowids);
-      }
-      removeIdentity(copy);
-      return marks;
-    });
-  } finally {
-    copy.close();
-  }
+  using copy = openDatabase(path);
+  if (isStep) configureTemporaryCopy(copy);
+  return transaction(copy, "IMMEDIATE", () => {
+    if (readPartiallyAppliedShards(copy).length > 0) return undefined;
+    upgradeInternalTables(copy);
+    const isUninstalled = isSourceRunning && mayCopyMigrations(copy) &&
+      Number(readMetadata(copy, "schema")) < version;
+    if (isUninstalled || isInMigration(copy)) return undefined;
+    const marks = readPendingMarks(copy, version);
+    // The source publishes these rows. In the copy, they would count as writes of the new node.
+    for (const { mirror, rowids } of findUncapturedRows(copy)) {
+      if (!isSourceRunning) throw notRunningError(from, `changes to ${mirror.table.name} have not been published`);
+      mirror.revert(rowids);
+    }
+    removeIdentity(copy);
+    return marks;
+  });
 }
 
 /** Waits until the source has read back the pending entries, and returns its cursors at that time. */
@@ -361,11 +357,7 @@ function recordSourceCursors(
   source: ReadonlyMap<number, Cursor>,
   { isStep }: Pick<CloneOptions, "isStep">,
 ): void {
-  const copy = openDatabase(path);
-  try {
-    if (isStep) configureTemporaryCopy(copy);
-    transaction(copy, "IMMEDIATE", () => writeAheadPositions(copy, source));
-  } finally {
-    copy.close();
-  }
+  using copy = openDatabase(path);
+  if (isStep) configureTemporaryCopy(copy);
+  transaction(copy, "IMMEDIATE", () => writeAheadPositions(copy, source));
 }

@@ -2,7 +2,6 @@
 import {
   chmodSync,
   chownSync,
-  closeSync,
   existsSync,
   ftruncateSync,
   openSync,
@@ -18,7 +17,7 @@ import process from "node:process";
 import { didYouMean } from "../config/suggest.ts";
 import type { Database } from "../core/database_interface.ts";
 import { errorMessage, EXIT, MarmotError } from "../core/errors.ts";
-import { PRIVATE_DIRECTORY_MODE, PRIVATE_FILE_MODE } from "../runtime/files.ts";
+import { closeOnExit, PRIVATE_DIRECTORY_MODE, PRIVATE_FILE_MODE } from "../runtime/files.ts";
 import {
   COMMAND_BUSY_TIMEOUT_MS,
   type ConnectionOptions,
@@ -76,16 +75,12 @@ export async function removeDatabaseGradually(path: string, clock: Clock, signal
   const neverAborted = new AbortController().signal;
   let size = statSync(path, { throwIfNoEntry: false })?.size ?? 0;
   if (size <= TRUNCATE_STEP_BYTES) return removeDatabase(path);
-  const file = openSync(path, "r+");
-  try {
-    removeDatabase(path);
-    while (size > TRUNCATE_STEP_BYTES && !signal.aborted) {
-      size -= TRUNCATE_STEP_BYTES;
-      ftruncateSync(file, size);
-      await clock.sleep(TRUNCATE_PAUSE_MS, neverAborted);
-    }
-  } finally {
-    closeSync(file);
+  using file = closeOnExit(openSync(path, "r+"));
+  removeDatabase(path);
+  while (size > TRUNCATE_STEP_BYTES && !signal.aborted) {
+    size -= TRUNCATE_STEP_BYTES;
+    ftruncateSync(file.descriptor, size);
+    await clock.sleep(TRUNCATE_PAUSE_MS, neverAborted);
   }
 }
 

@@ -50,21 +50,17 @@ export async function countReplicatedRows(
   only: string | undefined,
 ): Promise<number> {
   const run = cooperativeReads(dbPath, runtime, signal);
-  const db = await run(() => openDatabase(dbPath, { readOnly: true }));
-  try {
-    const { tables, encoding } = await run(() => ({ ...readSchema(db, true), ...readCapturedTables(db) }));
-    let rows = 0;
-    for (const table of tables.filter(({ name }) => only === undefined || fold(name) === fold(only))) {
-      let after: SqlValue[] | undefined;
-      // Near the end of the table, halving the step finds the exact count.
-      for (let count = BATCH_ROWS; count >= 1;) {
-        const key = await run(() => findKeyAtOffset(db, table, encoding, { after, count }));
-        if (key === undefined) count /= 2;
-        else [after, rows] = [key, rows + count];
-      }
+  using db = await run(() => openDatabase(dbPath, { readOnly: true }));
+  const { tables, encoding } = await run(() => ({ ...readSchema(db, true), ...readCapturedTables(db) }));
+  let rows = 0;
+  for (const table of tables.filter(({ name }) => only === undefined || fold(name) === fold(only))) {
+    let after: SqlValue[] | undefined;
+    // Near the end of the table, halving the step finds the exact count.
+    for (let count = BATCH_ROWS; count >= 1;) {
+      const key = await run(() => findKeyAtOffset(db, table, encoding, { after, count }));
+      if (key === undefined) count /= 2;
+      else [after, rows] = [key, rows + count];
     }
-    return rows;
-  } finally {
-    db.close();
   }
+  return rows;
 }

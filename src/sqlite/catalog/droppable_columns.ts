@@ -50,22 +50,18 @@ export function splitDefinitions(sql: string): string[] {
  * one column can remove a CHECK or generated value that needed another.
  */
 function tryDroppingColumns(table: Table, columns: readonly string[]): string[] {
-  const copy = openDatabase(":memory:");
-  try {
-    const fails = (sql: string) => unlessRejected(() => copy.prepare(sql).run()) === undefined;
-    // A table's only column cannot be dropped, but the application could add another column first.
-    const addSpareColumn = `ALTER TABLE ${id(table.name)} ADD COLUMN ${id(PREFIX)}`;
-    // The definition may use an application-defined function or collation. Treat every column as droppable.
-    if (fails(table.sql) || fails(addSpareColumn)) return [...columns];
-    const remaining = new Set(columns);
-    for (let before = Infinity; remaining.size < before;) {
-      before = remaining.size;
-      for (const column of remaining) {
-        if (!fails(`ALTER TABLE ${id(table.name)} DROP COLUMN ${id(column)}`)) remaining.delete(column);
-      }
+  using copy = openDatabase(":memory:");
+  const fails = (sql: string) => unlessRejected(() => copy.prepare(sql).run()) === undefined;
+  // A table's only column cannot be dropped, but the application could add another column first.
+  const addSpareColumn = `ALTER TABLE ${id(table.name)} ADD COLUMN ${id(PREFIX)}`;
+  // The definition may use an application-defined function or collation. Treat every column as droppable.
+  if (fails(table.sql) || fails(addSpareColumn)) return [...columns];
+  const remaining = new Set(columns);
+  for (let before = Infinity; remaining.size < before;) {
+    before = remaining.size;
+    for (const column of remaining) {
+      if (!fails(`ALTER TABLE ${id(table.name)} DROP COLUMN ${id(column)}`)) remaining.delete(column);
     }
-    return columns.filter((column) => !remaining.has(column));
-  } finally {
-    copy.close();
   }
+  return columns.filter((column) => !remaining.has(column));
 }

@@ -44,13 +44,9 @@ export class DatabaseFile {
   isNoLongerWal(): boolean {
     if (!this.isInWalMode()) return false;
     try {
-      const probe = openDatabase(this.db.path);
-      try {
-        // This runs after every checkpoint, and asking for the journal mode makes SQLite parse the whole schema.
-        return prepareDataVersion(probe).get()![0] === INITIAL_DATA_VERSION && journalMode(probe) !== "wal";
-      } finally {
-        probe.close();
-      }
+      using probe = openDatabase(this.db.path);
+      // This runs after every checkpoint, and asking for the journal mode makes SQLite parse the whole schema.
+      return prepareDataVersion(probe).get()![0] === INITIAL_DATA_VERSION && journalMode(probe) !== "wal";
     } catch {
       // The file is incomplete, or this connection's lock blocked the read, which cannot happen in WAL mode.
       return true;

@@ -97,16 +97,12 @@ function canAttach(db: Database): boolean {
 /** Creates a database file with the internal tables, which are left empty unless `withRows` is true. */
 function createBackupFile(db: Database, path: string, withRows: boolean): void {
   rmSync(path, { force: true });
-  const copy = openDatabase(path);
-  try {
-    copy.exec(`PRAGMA encoding = '${readEncoding(db)}'; PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF`);
-    transaction(copy, "IMMEDIATE", () => {
-      createInternalTables(copy, new Map());
-      if (withRows) transaction(db, "DEFERRED", () => copyRows(db, copy));
-    });
-  } finally {
-    copy.close();
-  }
+  using copy = openDatabase(path);
+  copy.exec(`PRAGMA encoding = '${readEncoding(db)}'; PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF`);
+  transaction(copy, "IMMEDIATE", () => {
+    createInternalTables(copy, new Map());
+    if (withRows) transaction(db, "DEFERRED", () => copyRows(db, copy));
+  });
 }
 
 /** Copies the internal tables row by row, which is ten times slower than copying within SQLite. */
@@ -143,15 +139,11 @@ function withAttachedBackup<T>(db: Database, path: string, body: () => T): T {
 
 /** Returns true if the backup has all current columns and the same text encoding, which ATTACH requires. */
 function isCompatible(db: Database, path: string): boolean {
-  const copy = openDatabase(path, { readOnly: true });
-  try {
-    return readEncoding(copy) === readEncoding(db) && listInternalTables(db).every((table) => {
-      const backupColumns = readColumns(copy, table);
-      return readColumns(db, table).every((column) => backupColumns.includes(column));
-    });
-  } finally {
-    copy.close();
-  }
+  using copy = openDatabase(path, { readOnly: true });
+  return readEncoding(copy) === readEncoding(db) && listInternalTables(db).every((table) => {
+    const backupColumns = readColumns(copy, table);
+    return readColumns(db, table).every((column) => backupColumns.includes(column));
+  });
 }
 
 function readEncoding(db: Database): string {

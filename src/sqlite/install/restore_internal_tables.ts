@@ -77,23 +77,19 @@ export function restoreInternalTables(
   newId: (digits: number) => string,
   getRecentState: (nodeId: string) => RecentState,
 ): boolean {
-  const copy = openDatabase(path, { readOnly: true });
-  try {
-    const nodeId = listInternalTables(copy).length < CORE_TABLES.length ? undefined : readMetadata(copy, "id");
-    if (nodeId === undefined) return false;
-    const { shards, sent } = getRecentState(nodeId);
-    transaction(db, "IMMEDIATE", () => {
-      for (const name of listInternalTables(db)) db.exec(`DROP TABLE main.${id(name)}`);
-      createInternalTables(db, new Map());
-      copyRows(copy, db);
-      forgetLastIds(db);
-      if (shards !== undefined) writeShardPositions(db, shards);
-      new ChangeLogRestorer(db, newId).restore(sent);
-    });
-    return true;
-  } finally {
-    copy.close();
-  }
+  using copy = openDatabase(path, { readOnly: true });
+  const nodeId = listInternalTables(copy).length < CORE_TABLES.length ? undefined : readMetadata(copy, "id");
+  if (nodeId === undefined) return false;
+  const { shards, sent } = getRecentState(nodeId);
+  transaction(db, "IMMEDIATE", () => {
+    for (const name of listInternalTables(db)) db.exec(`DROP TABLE main.${id(name)}`);
+    createInternalTables(db, new Map());
+    copyRows(copy, db);
+    forgetLastIds(db);
+    if (shards !== undefined) writeShardPositions(db, shards);
+    new ChangeLogRestorer(db, newId).restore(sent);
+  });
+  return true;
 }
 
 export function writeShardPositions(db: Database, shards: readonly ShardPosition[]): void {
