@@ -138,6 +138,42 @@ test("source files have no import cycles", () => {
   assertNoViolations(PRODUCT_FILES.flatMap(({ path }) => cyclesFrom(path, [])));
 });
 
+/** Objects that hold the data of one request, transaction or buffer, which each stage fills in. */
+const SHARED_RECORDS = ["tx", "updates", "exchange", "room", "page"];
+/** Remove a field from this list once only its class assigns it. */
+const FOREIGN_FIELDS = [
+  "limitBytes",
+  "onOwnWrite",
+  "bufferedBytes",
+  "scannedAt",
+  "displaced",
+  "onMail",
+  "onClose",
+  "heardAt",
+  "roundTripMs",
+  "isEndless",
+  "forwardedPosition",
+  "runningWrites",
+  "finishedWrites",
+  "hasResponse",
+];
+
+test("no file assigns a field of a class in another file, except the listed fields", () => {
+  const listFields = ({ code }: SourceFile) =>
+    (code.match(/^(export )?class [^]*?^\}/gm) ?? []).flatMap((body) => body.match(/(?<=^ {2})\w+(?=!?:| =)/gm) ?? []);
+  const fields = new Set<string>(PRODUCT_FILES.flatMap(listFields));
+  assertNoViolations(
+    PRODUCT_FILES.flatMap(({ path, code }) =>
+      [...code.matchAll(/\b(\w+)!?\.(\w+)(?: (?:[-+]|\?\?|\|\||&&)?=\s|\+\+|--)/g)]
+        .filter(([, owner, field]) => owner !== "this" && !SHARED_RECORDS.includes(owner!) && fields.has(field!))
+        // Fields are matched by name, so one that the file declares counts as its own.
+        .filter(([, , field]) => !new RegExp(`[ {]${field}[?!]?:|^ {2}(private )?${field} =`, "m").test(code))
+        .filter(([, , field]) => field !== "length" && !FOREIGN_FIELDS.includes(field!))
+        .map(([, owner, field]) => `${path} assigns ${owner}.${field}`)
+    ),
+  );
+});
+
 test("scripts import nothing from tests/ except the harness", () => {
   const scripts = ALL_FILES.filter(({ path }) => path.startsWith("scripts/"));
   assertNoViolations(scripts.flatMap(importedFiles).filter((path) => /^tests\/(?!harness\/)/.test(path)));
