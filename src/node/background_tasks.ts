@@ -4,7 +4,6 @@
  */
 import type { Broker } from "../core/broker_interface.ts";
 import { DEFAULT_VERIFY_EVERY_MS } from "../core/defaults.ts";
-import type { NodePlace } from "../state/data_directory.ts";
 import { requestCommit } from "../state/commit_request.ts";
 import type { Replication } from "../replication/replication.ts";
 import { type ListedNode, listNodes, listNodesCached } from "../cluster/node_directory.ts";
@@ -41,10 +40,7 @@ interface TaskContext extends NodeContext {
   replication(): Replication;
 }
 
-export interface BackupContext extends Pick<SnapshotContext, "dbPath" | "runtime" | "problems" | "signal" | "status"> {
-  readonly place: NodePlace;
-  readonly site: SiteLayout;
-  readonly activity: WakeSource;
+export interface BackupContext extends Omit<TaskContext, "replication">, Pick<SnapshotContext, "dbPath" | "status"> {
   /** Resolves once the changes committed so far have been read back from the stream. */
   settled(): Promise<void>;
 }

@@ -21,7 +21,7 @@ import { type CommitWindowRunner, RepairContext, SchemaChangedError } from "./re
 import type { Verification, VerificationPlan } from "./repair/verification.ts";
 import type { Database, Statement } from "../core/database_interface.ts";
 import type { Problems } from "../core/problems.ts";
-import type { Clock, Log, Random } from "../core/runtime_interface.ts";
+import type { Runtime } from "../core/runtime_interface.ts";
 import { AppliedLog } from "../state/applied_log.ts";
 import { SentLog } from "../state/sent_log.ts";
 import type { ConflictKind } from "../sqlite/metadata/conflicts.ts";
@@ -49,15 +49,12 @@ import { decodeFrame } from "../wire/message_codec.ts";
 import type { ReplicationSettings } from "./settings.ts";
 import { type MigrationView, NO_MIGRATION } from "./apply/migration_view.ts";
 
-export interface EngineOptions {
+export interface EngineOptions extends Pick<Runtime, "clock" | "log" | "random"> {
   readonly db: Database;
   /** The data directory, which holds the logs of sent messages. Without it, sent messages are not recorded. */
   readonly folder?: string;
   readonly nonce: string;
-  readonly clock: Clock;
-  readonly log: Log;
   readonly problems: Problems;
-  readonly random: Random;
   readonly nodeSettings: ReplicationSettings;
   readonly shards: number;
   /** The uncompressed size at which a frame is full. One row may exceed it. */

@@ -9,6 +9,7 @@ import { EXIT, MarmotError } from "../../core/errors.ts";
 import type { Runtime } from "../../core/runtime_interface.ts";
 import type { Store } from "../../core/store_interface.ts";
 import { collectBuffers } from "../../runtime/buffer_collector.ts";
+import type { SnapshotOptions } from "../create.ts";
 import { listManifestNames, removeSnapshot } from "../manifest.ts";
 import { FilesystemStore } from "../filesystem_store.ts";
 import { withBrokerRetries } from "./retrying_store.ts";
@@ -48,10 +49,7 @@ export async function receiveStaged<T>(
   return result;
 }
 
-export interface StagingContext {
-  readonly dbPath: string;
-  readonly runtime: Runtime;
-  readonly signal: AbortSignal;
+export interface StagingContext extends Pick<SnapshotOptions, "dbPath" | "runtime" | "signal"> {
   replication(): { readonly nodeId: string };
 }
 

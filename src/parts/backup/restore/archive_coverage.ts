@@ -1,7 +1,7 @@
 /** Decides whether the archive can stand in for a scheduled snapshot, by reading it as a restore would. */
 import { readDatabaseClusterId } from "../../../cluster/membership.ts";
-import type { Runtime } from "../../../core/runtime_interface.ts";
 import type { Store } from "../../../core/store_interface.ts";
+import type { SnapshotOptions } from "../../../snapshot/create.ts";
 import type { NodeStatus } from "../../../state/status.ts";
 import { sumMessageBytes } from "../archive/segment.ts";
 import { findStaleTables } from "./completeness.ts";
@@ -15,10 +15,7 @@ const MAX_REPLAYED_SHARE = 0.25;
 const ARCHIVE_TIMEOUT_MS = 30_000;
 const POLL_INTERVAL_MS = 2_000;
 
-interface CoverageContext {
-  readonly dbPath: string;
-  readonly runtime: Pick<Runtime, "clock">;
-  readonly signal: AbortSignal;
+interface CoverageContext extends Pick<SnapshotOptions, "dbPath" | "runtime" | "signal"> {
   readonly blocks?: BlockBackup | undefined;
   status(): Pick<NodeStatus, "shards">;
 }
