@@ -17,6 +17,7 @@ import { locateImage, removeImage, writeRange } from "./packed_image.ts";
 const COPIES_ON_DISK = 3;
 /** Each check of a blocked node reads its whole schema. */
 const RESYNC_CHECK_MS = 1_000;
+const OLDER_COPY = "the database is an older copy with pending changes";
 
 export interface ReceiverOptions
   extends Pick<Components, "db" | "runtime" | "problems" | "engine" | "link" | "lease" | "schema" | "wake"> {
@@ -51,9 +52,10 @@ export class MigrationReceiver {
       const chunk = decodeChunk(delivery.message.frame);
       // A database that was replaced by an older copy receives its own migration like any other.
       const { nodeId, applier } = this.options.engine;
-      const isOwn = delivery.message.origin === nodeId && applier.migration.isPending;
+      const isFromSelf = delivery.message.origin === nodeId;
+      const isOwn = isFromSelf && applier.migration.isPending;
       const isDone = commitsMigration(delivery)
-        ? index === 0 && (delivery.message.origin === nodeId || this.checkFileAge()) && this.commit(chunk, isOwn)
+        ? index === 0 && (isFromSelf || this.checkFileAge()) && this.commit(chunk, isOwn, isFromSelf)
         : delivery.sequence <= this.storedSequence || this.store(chunk, isOwn);
       if (!isDone) return queue.slice(0, index);
       this.storedSequence = Math.max(this.storedSequence, delivery.sequence);
@@ -66,16 +68,14 @@ export class MigrationReceiver {
    * longer acknowledge them, so such a copy must resync. Returns false while it reads ahead to find that out.
    */
   private checkFileAge(): boolean {
-    const { engine: { applier, mapping, nodeId, publishers }, link, runtime: { log }, wake } = this.options;
+    const { engine: { applier, nodeId, publishers }, link, runtime: { log }, wake } = this.options;
     if (this.ageCheck !== "due") return this.ageCheck === "done";
-    if (publishers[0]!.kind !== "starting" || mapping.logs.values().every((log) => log.lowest() === undefined)) {
-      return true;
-    }
+    if (publishers[0]!.kind !== "starting" || !this.hasPendingEntries()) return true;
     if (!link.isConnected) return false;
     this.ageCheck = "running";
     const epoch = applier.getLastAccepted(0, nodeId)?.epoch;
     findLaterChanges(link.broker!.streams[0]!, applier.cursor(0).sequence, nodeId, epoch).then((sequence) => {
-      if (sequence > 0) this.objection = "the database is an older copy with pending changes";
+      if (sequence > 0) this.objection = OLDER_COPY;
       this.ageCheck = "done";
       wake();
     }, (error) => {
@@ -83,6 +83,10 @@ export class MigrationReceiver {
       this.ageCheck = "due";
     });
     return false;
+  }
+
+  private hasPendingEntries(): boolean {
+    return this.options.engine.mapping.logs.values().some((log) => log.lowest() !== undefined);
   }
 
   discardImage(): void {
@@ -134,9 +138,12 @@ export class MigrationReceiver {
   }
 
   /** Returns true if the migration has taken effect. Otherwise it starts the job for that. */
-  private commit({ id, packedBytes, unpackedBytes }: ImageHeader, isOwn: boolean): boolean {
-    const { db, jobs, schema, settings, runtime: { log } } = this.options;
+  private commit({ id, packedBytes, unpackedBytes }: ImageHeader, isOwn: boolean, isFromSelf: boolean): boolean {
+    const { db, engine, jobs, schema, settings, runtime: { log } } = this.options;
     if (readMetadata(db, APPLIED_IMAGE_KEY) === String(id)) return !jobs.isBusy;
+    // The image may contain an older copy's entries, and later writes that replace them. A lone node cannot resync.
+    const hasPeers = engine.applier.getAcceptanceState(0).size > 1;
+    if (isFromSelf && !isOwn && hasPeers && !jobs.isBusy && this.hasPendingEntries()) this.objection = OLDER_COPY;
     if (this.objection !== undefined) {
       this.requestResync(`a migration cannot be applied, because ${this.objection}`);
     } else if (isOwn) {
