@@ -317,16 +317,19 @@ export class ConflictRecorder {
     return id;
   }
 
-  /** Records a patch that this node cannot apply without the values that it omits. See `PendingUpdates.resendRow`. */
-  recordIncomplete(change: Change, source: ChangeSource, local: LocalTable, mapping: ColumnMapping): void {
-    const id = this.makeConflictId(extractKey(change, mapping), undefined, local) + `s${change.seq}`;
-    this.count("skipped");
+  /** Records a patch that this node cannot apply without its row or the values that it omits. See `PendingUpdates.resendRow`. */
+  recordIncomplete(
+    change: Change,
+    source: ChangeSource,
+    local: LocalTable,
+    mapping: ColumnMapping,
+    kind: ConflictKind = "skipped",
+  ): void {
+    const id = this.makeConflictId(extractKey(change, mapping), undefined, local) +
+      `s${source.node.slice(0, NODE_ID_PREFIX_LENGTH)}${change.seq}`;
+    this.count(kind);
     const loser = local.writer.mergeRow(undefined, mapping.carried, change.values).map((value) => value ?? null);
-    this.writeRecord(
-      "skipped",
-      { id, source, winner: undefined, loser, omitted: listOmitted(change, mapping) },
-      local,
-    );
+    this.writeRecord(kind, { id, source, winner: undefined, loser, omitted: listOmitted(change, mapping) }, local);
   }
 
   /** Records the local row before a repair range overrides its recent patches. Every node that has the row does so. */

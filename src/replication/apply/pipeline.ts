@@ -141,8 +141,11 @@ class Pipeline {
       const isOwnRange = change.seq === 0 && this.origin.kind === "own" && this.parked === undefined;
       if (isOwnRange && change.op === OP_INSERT) guard?.rows.settle(key);
       if (guard !== undefined && !isOwnRange) {
-        const before = local.writer.read(key);
+        const [before, logged] = [local.writer.read(key), tx.conflictRecorder.total];
         this.applyContested(change, key);
+        if (before === undefined && tx.conflictRecorder.total === logged && guard.isLostUpdate(change, key)) {
+          tx.conflictRecorder.recordIncomplete(change, this.origin, local, mapping, "update/delete");
+        }
         guard.checkChange(change, key, before);
       } else if (mayDisplaceLeased || !lookup.isUncontested(change, key)) this.applyContested(change, key);
       else writes.queue(change, key, change.patch === undefined ? undefined : lookup.mapPatch(change.patch).carried);

@@ -143,6 +143,13 @@ export class GapGuard {
     if (isCollision && isOrdinary) recorder.lostInserts.push({ conflictId, local, row: before });
   }
 
+  /** Returns true if another node's patch has found no row, although no message has deleted it. */
+  isLostUpdate({ patch, isWithdrawn }: Change, key: Values): boolean {
+    const { local, origin, rows } = this;
+    return patch !== undefined && !isWithdrawn && (origin.kind === "remote" || origin.kind === "parked") &&
+      rows.readSettled(key) === undefined && local.writer.read(key) === undefined;
+  }
+
   /** Call this before a row is deleted because `winner` has one of its UNIQUE values. */
   checkDisplacement(key: Values, winner: LostUpdates["winner"]): void {
     const { tx, local, origin, rows } = this;
