@@ -17,6 +17,8 @@ const COLUMNS = "id INTEGER PRIMARY KEY, code TEXT UNIQUE, title, state";
 const CREATE = `CREATE TABLE item(${COLUMNS}); INSERT INTO item(code) VALUES ('a'), ('b'), ('c'), ('d')`;
 const REBUILD = `CREATE TABLE new(${COLUMNS}, label); INSERT INTO new SELECT *, upper(code) FROM item;
   DROP TABLE item; ALTER TABLE new RENAME TO item`;
+const DROP_TITLE = `CREATE TABLE new(id INTEGER PRIMARY KEY, code TEXT UNIQUE, state);
+  INSERT INTO new SELECT id, code, state FROM item; DROP TABLE item; ALTER TABLE new RENAME TO item`;
 const SETTLE_MS = 10_000;
 
 function readItems(db: DatabaseSync): unknown[] {
@@ -281,5 +283,40 @@ for (const directory of ["old", "current", "no"] as const) {
     assert.equal(device.column("SELECT 1 FROM __marmot__renumbered").length, 1);
     restoreDisk(device, directory);
     await pair.assertRightAfterReturn();
+  });
+}
+
+for (const directory of ["old", "current", "no"] as const) {
+  test(`an old file with ${directory} data directory does not repeat an insert that its own image has deleted`, async () => {
+    await using pair = await startPair();
+    const { device, write, migrate } = pair;
+    write(device, "INSERT INTO item(code) VALUES ('e')");
+    saveDisk(device);
+    migrate(device, "CREATE INDEX by_state ON item(state)");
+    write(device, "DELETE FROM item WHERE code = 'e'");
+    await pair.assertRightAfterReturn();
+    restoreDisk(device, directory);
+    await pair.assertRightAfterReturn();
+  });
+}
+
+test("an update is logged if the origin of a rebuild has deleted its row without triggers", async () => {
+  await using pair = await startPair();
+  const { server, device, write, migrate } = pair;
+  write(server, "UPDATE item SET title = 'unseen' WHERE code = 'a'");
+  migrate(device, REBUILD);
+  write(device, "DELETE FROM item WHERE code = 'a'");
+  assert.deepEqual(await pair.listLosersAfterReturn("title"), ["unseen"]);
+});
+
+for (const [form, shared] of [["patch", "CREATE INDEX by_state ON item(state)"], ["copy", REBUILD]] as const) {
+  test(`the values of an image's ${form} are logged if a further migration has dropped their column`, async () => {
+    await using pair = await startPair();
+    const { server, device, write, migrate } = pair;
+    write(server, "UPDATE item SET title = 'updated' WHERE code = 'a'; INSERT INTO item(title) VALUES ('inserted')");
+    for (const node of [server, device]) migrate(node, shared);
+    migrate(device, DROP_TITLE);
+    const losers = await pair.listLosersAfterReturn("title");
+    assert.deepEqual(losers.filter((title) => title !== undefined).sort(), ["inserted", "updated"]);
   });
 }

@@ -5,7 +5,13 @@ import { writeStableIds } from "../../sqlite/ddl/stable_ids.ts";
 import { isStatementRejected } from "../../sqlite/driver/connection.ts";
 import { fold } from "../../sqlite/driver/quote.ts";
 import { findSuspectColumns } from "../../sqlite/image/export_rows.ts";
-import { fitImage, type FittedTable, hasOtherValues, readCapturedKeys } from "../../sqlite/image/fit_image.ts";
+import {
+  type DroppedValues,
+  fitImage,
+  type FittedTable,
+  hasOtherValues,
+  readCapturedKeys,
+} from "../../sqlite/image/fit_image.ts";
 import type { CopiedTable } from "../../sqlite/image/image_file.ts";
 import type { SchemaStep } from "../../sqlite/image/schema_step.ts";
 import { type InstalledState, readInstalledState } from "../../sqlite/install/installed_state.ts";
@@ -26,6 +32,7 @@ export class OwnSchema {
   /** The manifest of the rewritten image. */
   readonly contents: MigrationContents;
   private readonly fitted: readonly FittedTable[];
+  private readonly dropped: readonly DroppedValues[];
   private readonly pending: PendingMigration | undefined;
   private readonly gaps: readonly CaptureGap[];
 
@@ -37,8 +44,8 @@ export class OwnSchema {
     // A further migration may also have changed the identity of all rows in a table without a key.
     const keyless = [...installed.captured].filter(([name, table]) => isAhead && isCounted(table) && this.hasGap(name));
     const kept = rebase.kept.union(new Map(keyless));
-    const { contents, tables } = fitImage(db, installed, original, { ...rebase, kept });
-    this.fitted = tables;
+    const { contents, tables, dropped } = fitImage(db, installed, original, { ...rebase, kept });
+    [this.fitted, this.dropped] = [tables, dropped];
     const copied = contents.copied.filter(({ name }) => !isAhead || !(fold(name) in rebase.cluster.ledgers))
       .map((image) => this.markConverted(image, installed));
     // No entry protects the rows that were inserted without triggers.
@@ -122,6 +129,10 @@ export class OwnSchema {
       for (const row of fitted.readMisfits(table, installed)) {
         late.rejectRow(logs.get(fitted.name)!.shape, table.keyIndexes.map((index) => row[index]!), row);
       }
+    }
+    for (const { table, columns, key, rows } of this.dropped) {
+      const shape = { ...logs.get(table)!.shape, columns, key, affinities: columns.map(() => "") };
+      for (const loser of rows) late.recordLoss(shape, { kind: "skipped", loser, isOwnWinner: true });
     }
   }
 

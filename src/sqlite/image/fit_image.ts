@@ -5,7 +5,7 @@
 import type { Database } from "../../core/database_interface.ts";
 import { UnsupportedSchemaError } from "../../core/errors.ts";
 import { toApplicationName } from "../../core/table_filter.ts";
-import type { SqlValue } from "../../wire/change.ts";
+import type { SqlValue, TableShape } from "../../wire/change.ts";
 import { COUNT_COLUMN, isCounted } from "../../wire/counted_rows.ts";
 import { serializeKey } from "../../wire/row_key.ts";
 import { PREFIX, type Table } from "../catalog/introspect.ts";
@@ -52,6 +52,11 @@ export interface FittedImage extends CopiedTable {
   readonly added?: readonly string[];
 }
 
+/** The cluster's values in columns that the receiver has dropped. Each row begins with its key. */
+export interface DroppedValues extends Pick<TableShape, "table" | "columns" | "key"> {
+  readonly rows: readonly SqlValue[][];
+}
+
 const list = (columns: readonly string[]) => columns.map(id).join();
 const logged = (column: string) => id(valueColumn(column));
 const former = (column: string) => id(`former_${column}`);
@@ -59,10 +64,10 @@ const former = (column: string) => id(`former_${column}`);
 /** @throws UnsupportedSchemaError if the rows of a table cannot be matched with the receiver's */
 export function fitImage<T extends ImageContents>(
   db: Database,
-  { captured }: InstalledState,
+  { captured, schema }: InstalledState,
   contents: T,
   { base, own, cluster, target, kept }: Schemas,
-): { contents: T; tables: FittedTable[] } {
+): { contents: T; tables: FittedTable[]; dropped: DroppedValues[] } {
   const ownOrigins = findTableOrigins(own.names, target.names, {});
   const origins = findTableOrigins(unifyStableIds(cluster.names, target.names, base.names), target.names, {});
   const tables = [...origins].filter(([name]) => kept.has(name)).flatMap(([name, origin]) => {
@@ -72,13 +77,14 @@ export function fitImage<T extends ImageContents>(
   });
   // Two tables may have swapped their names.
   for (const table of tables) table.convert(target);
+  const dropped = tables.flatMap((table) => table.readDroppedValues(schema.encoding));
   const images = tables.map((table) => table.replaceImage());
   const isUnchanged = ({ name }: CopiedTable) => !kept.has(fold(toApplicationName(name)));
   const copied = [...contents.copied.filter(isUnchanged), ...images.filter((image) => !isPatch(image))];
   const patched = [...contents.patched.filter(isUnchanged), ...images.filter(isPatch)];
   const shadows = contents.shadows?.filter(({ name }) => !kept.has(fold(name.slice(0, name.lastIndexOf("_")))));
   const affinities = contents.affinities.filter(([, table]) => !kept.has(table));
-  return { contents: { ...contents, copied, patched, shadows, affinities }, tables };
+  return { contents: { ...contents, copied, patched, shadows, affinities }, tables, dropped };
 }
 
 /** Returns true if the image has another value in a column than the local row. Without a key, any row counts. */
@@ -194,6 +200,28 @@ export class FittedTable {
       return pairs;
     }
     throw new UnsupportedSchemaError(`the rows of table ${local.name} have other keys on this node`);
+  }
+
+  /** Returns those that the receiver may not have seen: the captured writes of an image, or all rows of a snapshot. */
+  readDroppedValues(encoding: TextEncoding): DroppedValues[] {
+    const { db, name, image, local, origin } = this;
+    const key = local.key.filter((column) => this.findSource(column) !== undefined);
+    const kept = new Set([...origin.columns.values(), local.rowid, this.rowid]);
+    const read = (part: "rows" | "updates", among: readonly string[], written?: ReadonlySet<string>) => {
+      const dropped = among.filter((column) => !kept.has(fold(column)));
+      if (dropped.length === 0) return [];
+      const values = [...key.map((column) => this.findSource(column)!), ...dropped.map(id)];
+      const hasValue = dropped.map((column) => `${id(column)} NOTNULL`).join(" OR ");
+      const select = db.prepare(
+        `SELECT ${exactColumns(values)} FROM ${imageTable(part, image.name)} AS i WHERE ${hasValue}`,
+      );
+      const rows = Iterator.from(select.iterate()).map((row) => readExact(row, 0, values.length, encoding))
+        .filter((row) => written?.has(serializeKey(row.slice(0, key.length), [])) !== false).toArray();
+      return [{ table: name, columns: [...key, ...dropped], key: [...key.keys()], rows }];
+    };
+    return isPatch(image)
+      ? [...read("rows", image.columns), ...read("updates", image.updated)]
+      : read("rows", image.columns, readCapturedKeys(db, origin.table, encoding));
   }
 
   private listUpdated({ updated }: PatchedTable): string[] {
