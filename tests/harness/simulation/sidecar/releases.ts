@@ -123,7 +123,10 @@ class ReleaseBuilder {
     const row = this.random.pick(rows);
     const text = this.release.schema[table]!.find(({ id }) => id === "text")!;
     this.release.statements.push(`UPDATE ${table} SET ${text.name} = '${name}' WHERE token = '${row.token}'`);
-    row.set("text", name, this.node.name, this.release.rebuilt.includes(table) || !this.node.isCaptured(table));
+    // The node first runs the releases that it lacks, and each may remove the triggers.
+    const releases = [...this.cluster.releases.slice(this.node.version + 1), this.release];
+    const isRebuilt = releases.some(({ rebuilt }) => rebuilt.includes(table));
+    row.set("text", name, this.node.name, isRebuilt || !this.node.isCaptured(table));
   }
 
   private insertRow(name: string): void {
