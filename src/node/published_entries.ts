@@ -16,6 +16,7 @@ import { OP_WITHDRAWN } from "../sqlite/changelog/update_classifier.ts";
 import { fold } from "../sqlite/driver/quote.ts";
 import { listStrayEntries } from "../sqlite/image/stray_entries.ts";
 import { type CaptureGap, readGaps } from "../sqlite/metadata/capture_gaps.ts";
+import { readPendingMigration } from "../sqlite/metadata/pending_migration.ts";
 import {
   type LogEnd,
   type OldChanges,
@@ -156,9 +157,11 @@ export class PublishedEntries {
     return doubtful;
   }
 
-  /** Lists the gaps whose inserts may be in an image of the file's original, which needs a ticket. */
+  /** Lists the gaps whose inserts the file's original may have published, in its image or in the epoch after another. */
   findDoubtfulGaps(db: Database, engine: Engine, accepted: OwnAccepted): CaptureGap[] {
-    const isDoubtful = skipsTicket(engine, accepted) && (this.isOlderCopy || !hasRecordOf(engine, accepted));
+    const skipsEpoch = (accepted[0]?.epoch ?? 0) > (engine.applier.getLastAccepted(0, engine.nodeId)?.epoch ?? 0);
+    const mayBePublished = skipsTicket(engine, accepted) || (skipsEpoch && readPendingMigration(db) !== undefined);
+    const isDoubtful = mayBePublished && (this.isOlderCopy || !hasRecordOf(engine, accepted));
     return isDoubtful ? readGaps(db).filter(({ id }) => this.gapEnds.has(id)) : [];
   }
 

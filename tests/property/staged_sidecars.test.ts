@@ -320,3 +320,16 @@ for (const [form, shared] of [["patch", "CREATE INDEX by_state ON item(state)"],
     assert.deepEqual(losers.filter((title) => title !== undefined).sort(), ["inserted", "updated"]);
   });
 }
+
+test("an old file does not repeat an insert that it has published after another node's rebuild", async () => {
+  await using pair = await startPair();
+  const { server, device, write, migrate } = pair;
+  write(device, "INSERT INTO item(title) VALUES ('of the device')");
+  for (const node of [server, device]) migrate(node, REBUILD);
+  saveDisk(device);
+  await pair.assertRightAfterReturn();
+  write(server, "DELETE FROM item WHERE title = 'of the device'");
+  await pair.assertRightAfterReturn();
+  restoreDisk(device, "old");
+  await pair.assertRightAfterReturn();
+});
