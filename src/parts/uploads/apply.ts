@@ -28,7 +28,7 @@ export async function applyFile(context: SyncContext, path: string, hasRewound: 
     const adopted = digest === stored?.digest ? adoptFile(stored, file, stats) : undefined;
     if (adopted !== undefined) return recordPlaced(context, stored!, adopted);
     const isOnlyCopy = digest !== stored?.digest &&
-      (digest !== known?.digest || known.state !== "confirmed" || hasRewound);
+      (digest !== known?.digest || known.state !== "confirmed" || hasRewound || tables.hasLostConflict(known.version));
     if (isOnlyCopy) await keepCopy(context, path, file, digest);
   }
   if (stored !== undefined) return recordPlaced(context, stored, await placeFile(context, stored, location, signal));

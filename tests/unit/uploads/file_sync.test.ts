@@ -21,6 +21,9 @@ import { openDirectoryEvents } from "../../../src/parts/uploads/directory_events
 import { readFileStatus } from "../../../src/parts/uploads/file_status.ts";
 import { systemClock as clock, systemRuntime } from "../../../src/runtime/system_runtime.ts";
 import { createFileTables } from "../../../src/parts/uploads/sqlite/file_tables.ts";
+import { describeLoss, Losers } from "../../../src/replication/apply/losers.ts";
+import { openDatabase } from "../../../src/sqlite/driver/connection.ts";
+import { SqlText } from "../../../src/wire/change.ts";
 import { readBacklogReport } from "../../../src/state/file_backlog.ts";
 import { checkHealth } from "../../../src/state/health_check.ts";
 import { runProbe } from "../../../src/state/probes.ts";
@@ -610,6 +613,25 @@ testPair("equal content from two nodes is no conflict, and gets one modification
   assert.ok(first === second && [10_125, 11_125].includes(first!), `${first} ${second}`);
   assert.equal(a.member.value("SELECT count(*) FROM __marmot__conflicts"), 0);
   assert.ok([a, b].every(({ folder }) => !fs.existsSync(join(folder, "displaced-files"))));
+});
+
+testPair("a confirmed file is kept if its row has lost a conflict, as after a restore of the brokers", async (a, b) => {
+  await a.request(() => (a.write("f", "lost"), a.write("g", "seen")));
+  const version = String(a.member.value("SELECT version FROM files WHERE path = 'uploads/f'"));
+  const loser = ["uploads/f", version].map((text) => new SqlText(new TextEncoder().encode(text)));
+  const shape = {
+    table: "files",
+    columns: ["path", "version"],
+    key: [0],
+    fingerprint: "0".repeat(16),
+    affinities: ["T", "T"],
+  };
+  const sides = { winnerNode: b.node.id, loserNode: a.node.id, winner: undefined, loser };
+  using db = openDatabase(a.member.path);
+  new Losers(db).add(describeLoss(shape, { id: "lost", time: Date.now(), kind: "update/delete", ...sides }));
+  await b.request(() => (b.write("f", "newer"), b.write("g", "newer")));
+  assert.deepEqual(await a.request(), { f: "newer", g: "newer" });
+  assert.deepEqual(a.listDisplaced(), ["lost"]);
 });
 
 testPair("concurrent versions of a file never mix", async (a, b) => {

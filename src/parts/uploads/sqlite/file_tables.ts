@@ -3,7 +3,10 @@ import { Buffer } from "node:buffer";
 import type { Database, DriverValue, Row, Statement } from "../../../core/database_interface.ts";
 import { EXIT, MarmotError } from "../../../core/errors.ts";
 import { CHANGED_PATHS_TABLE } from "../../../core/table_filter.ts";
+import { CONFLICTS_TABLE } from "../../../sqlite/catalog/internal_tables.ts";
 import { BUSY_TIMEOUT_MS, openDatabase, transaction } from "../../../sqlite/driver/connection.ts";
+import { toRowRecord } from "../../../sqlite/metadata/conflicts.ts";
+import { decodeFrame } from "../../../wire/message_codec.ts";
 
 export const CHUNK_BYTES = 65_536;
 /** The chunk with this part number holds the digests of a version's blocks, which replace its other chunks. */
@@ -80,6 +83,7 @@ export class FileTables implements Disposable {
   private readonly db: Database;
   private readonly statements = new Map<string, Statement>();
   private hasUpgraded = false;
+  private losers: { readonly summary: string; readonly versions: ReadonlySet<unknown> } | undefined;
 
   /** The connection waits for no lock, because the node that holds it may run on the same thread. */
   constructor(readonly path: string) {
@@ -109,6 +113,17 @@ export class FileTables implements Disposable {
     if (row === undefined) return undefined;
     const [size, mode, modifiedMs] = [Number(row[1]), Number(row[3]), Number(row[4])];
     return { path, version: String(row[0]), size, digest: String(row[2]), mode, modifiedMs };
+  }
+
+  /** Returns true if the conflict log has this version as a loser. The log has its row, but not its content. */
+  hasLostConflict(version: string): boolean {
+    const from = `FROM ${CONFLICTS_TABLE} WHERE table_name = 'files' AND typeof(loser) = 'blob'`;
+    const summary = String(this.get(`SELECT count(*), max(time) ${from}`));
+    if (summary !== this.losers?.summary) {
+      const rows = this.prepare(`SELECT loser ${from}`).all().flatMap(([loser]) => decodeFrame(loser as Uint8Array));
+      this.losers = { summary, versions: new Set(rows.map((row) => toRowRecord(row)?.version)) };
+    }
+    return this.losers.versions.has(version);
   }
 
   /** Returns the version of every path. */
