@@ -14,7 +14,7 @@ import {
 } from "../core/problems.ts";
 import type { Database } from "../core/database_interface.ts";
 import { EXIT, MarmotError } from "../core/errors.ts";
-import { formatBytes, formatCount, joinLines, SHORT_ID_LENGTH } from "../core/format.ts";
+import { formatBytes, formatCount, joinLines, quoteShellWord, SHORT_ID_LENGTH } from "../core/format.ts";
 import { describeEvent } from "../core/events.ts";
 import { BUSY_TIMEOUT_MS, openDatabase, sqliteProblem } from "../sqlite/driver/connection.ts";
 import { readNextIds } from "../sqlite/metadata/id_partitions.ts";
@@ -632,7 +632,9 @@ function formatConsistencyLines(report: StatusReport): string[] {
     const lost = conflicts?.lost?.reduce((sum, { rows }) => sum + rows, 0) ?? 0;
     const cause = "a row lost its ID or UNIQUE value to another row, or did not fit a migration";
     const losses = lost === 0 ? "" : `; in ${lost} of them, ${cause}`;
-    lines.push(`conflicts  ${unresolved} unresolved (run marmot conflicts to list them)${losses}`);
+    lines.push(
+      `conflicts  ${unresolved} unresolved (run marmot conflicts ${quoteShellWord(report.db)} to list them)${losses}`,
+    );
   }
   if (conflicts?.dropped) lines.push(`conflicts  ${describeDroppedConflicts(conflicts.dropped)}`);
   const contested = report.contested?.map(({ table, column }) => `${table}.${column}`).join(", ");
