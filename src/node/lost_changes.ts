@@ -16,6 +16,7 @@ import { TableDiff } from "../replication/repair/table_diff.ts";
 import type { Replication } from "../replication/replication.ts";
 import { readMessages } from "../replication/stream/read_ahead.ts";
 import { readAppliedSchema } from "../schema/cluster_schema.ts";
+import { countPending } from "../sqlite/changelog/change_log.ts";
 import type { MovedRow } from "../sqlite/image/move_ids.ts";
 import type { Cursor } from "../sqlite/metadata/cursors.ts";
 import { findInconsistency, isResyncInProgress } from "../sqlite/metadata/resync_state.ts";
@@ -100,13 +101,21 @@ export class LostChanges {
 
   /** Begins the resync. @throws with the rows unchanged if the lost changes cannot be published again */
   async begin(copy: Database): Promise<void> {
-    const { db, broker, replication: { engine }, problems, keepCopy, retryDatabase } = this.context;
+    const { db, broker, replication: { engine }, problems, runtime, keepCopy, retryDatabase } = this.context;
     if (this.covering === undefined) await this.examine(copy);
     // After an interruption, the tables may already have the cluster's rows under the reused IDs.
     if (await retryDatabase(() => isResyncInProgress(db))) return;
     const generated = this.rows?.listGeneratedIds() ?? new Map<string, bigint[]>();
     const job = { snapshotPath: copy.path, moved: this.records.at(-1)?.moved ?? [], generated };
-    if (this.covering !== undefined) return void await this.renumber(job);
+    if (this.covering !== undefined) {
+      // If the republisher has deleted a lost row, no move shows that its ID now belongs to another record.
+      if ((await retryDatabase(() => countPending(db))).length > 0) {
+        runtime.log.warn("pending changes may concern rows whose IDs were used again; kept a copy", {
+          kept: await keepCopy(db),
+        });
+      }
+      return void await this.renumber(job);
+    }
     const old = listNodesWithout(ID_ORIGINS_FEATURE, await readNodeReports(broker.registry));
     const hasOrigins = broker.streams.length === 1 && old.length === 0;
     const ambiguous = await retryDatabase(() => this.rows!.findAmbiguousTable(engine.mapping, hasOrigins));

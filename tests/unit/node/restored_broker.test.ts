@@ -1,10 +1,12 @@
 /** Tests devices whose server, with the only broker, is restored from a backup of its disk. */
 import assert from "node:assert/strict";
 import { readFileSync, writeFileSync } from "node:fs";
+import { join } from "node:path";
 import { DatabaseSync } from "node:sqlite";
 import { test } from "node:test";
 import { openDatabase } from "../../../src/sqlite/driver/connection.ts";
 import { readConflicts } from "../../../src/sqlite/metadata/conflicts.ts";
+import { readStatus } from "../../../src/state/status.ts";
 import { toDisplayValue } from "../../../src/wire/change.ts";
 import { DiskCluster, type Machine } from "../../harness/disk_cluster.ts";
 import { Random } from "../../harness/random.ts";
@@ -314,4 +316,22 @@ test("a device reports the split even if the restored stream has expired exactly
   await device.start();
   await cluster.waitFor(() => isSplit(server), true);
   assert.deepEqual(device.read("SELECT count(*) FROM visit"), ["2"]);
+});
+
+test("the second device to return keeps a copy of its pending update, whose row's ID was used again", async () => {
+  await using cluster = await DiskCluster.create(SCHEMA);
+  const [server, first, second] = [await cluster.add({ merge: "column" }), await cluster.add(), await cluster.add()];
+  const restore = await backUpServer(cluster);
+  await server.publish(addBook("Lost"));
+  await cluster.expectRows(REVIEWS, ["Lost good"]);
+  await restore();
+  await server.publish(addBook("New"));
+  first.write("DELETE FROM review; DELETE FROM book WHERE title = 'Lost'");
+  second.write("UPDATE book SET price = 7 WHERE title = 'Lost'");
+  for (const device of [first, second]) {
+    await device.start();
+    await cluster.waitFor(() => device.findEvent("resync_completed") !== undefined, true);
+  }
+  const { copies = [] } = await readStatus(second.path);
+  assert.ok(copies.some((copy) => second.read(BOOKS, join(copy, "app.db")).includes("Lost 7 1")), String(copies));
 });

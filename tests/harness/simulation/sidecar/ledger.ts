@@ -3,6 +3,7 @@
  * a copy that `status` names. It observes the applications' transactions, and knows no rule of any merge.
  */
 import { type Conflict, toRowRecord } from "../../../../src/sqlite/metadata/conflicts.ts";
+import { listCopies } from "../../../../src/state/set_aside.ts";
 import { decodeFrame, decodeMessage } from "../../../../src/wire/message_codec.ts";
 import type { SidecarCluster } from "./cluster.ts";
 import type { Contents, Value, Values } from "./expected.ts";
@@ -109,7 +110,7 @@ export class Ledger {
     const lost = [...this.written].filter(([, fact]) => fact.value !== MISSING_PARENT && !isSeen(fact));
     if (lost.length === 0) return [];
     const logged = [...this.readConflicts()].flatMap(([name, rows]) => this.earlierConflicts.has(name) ? [] : rows);
-    const copies = this.copies.filter(({ node, path }) => node.namesCopy(path));
+    const copies = this.copies.filter(({ node, path }) => listCopies(`${node.path}-marmot`).includes(path));
     return lost
       .filter(([name, fact]) => !copies.some(({ facts }) => facts.has(name)) && !this.isLogged(fact, logged))
       .map(([, { table, token, column, value, writer }]) =>

@@ -3,7 +3,7 @@ import { mkdirSync, writeFileSync } from "node:fs";
 import { DatabaseSync } from "node:sqlite";
 import { cloneDatabase } from "../../../../src/snapshot/clone.ts";
 import type { LogFields } from "../../../../src/core/runtime_interface.ts";
-import { listSetAside } from "../../../../src/state/set_aside.ts";
+import { listSetAside, REPLACED_PREFIX } from "../../../../src/state/set_aside.ts";
 import { decodeFrame } from "../../../../src/wire/message_codec.ts";
 import { isHealthy, SILENT } from "../cloning.ts";
 import { createStampFunction, type Stamps } from "../file.ts";
@@ -151,14 +151,14 @@ export class Sidecar implements ProcessHost {
   }
 
   keepCopy(): string {
-    const path = `${this.path}-marmot/kept-${this.world.time.events}.db`;
+    const path = `${this.path}-marmot/${REPLACED_PREFIX}${this.world.time.events.toString(36).padStart(6, "0")}`;
     writeFileSync(path, "");
     this.restored?.recordCopy(path);
     this.world.ledger.recordCopy(this, path);
     return path;
   }
 
-  /** Returns true if `marmot status` names a kept copy. */
+  /** Returns true if `marmot status` names a kept copy among its problems. */
   namesCopy(path: string): boolean {
     const problems = [...this.alive?.running.status().problems ?? [], ...listSetAside(`${this.path}-marmot`)];
     return problems.some(({ reason }) => reason.includes(path));
