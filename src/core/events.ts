@@ -83,7 +83,7 @@ export const EVENTS = {
     name: "migration repeated",
     level: "warn",
     message:
-      "another node has run this migration first; its result counts, and this node keeps its other writes. If the migration inserts generated values, check for duplicate rows",
+      "another node has run this migration first; its result counts, and this node keeps its other writes. If the migration inserts rows, check for duplicates",
   },
   migrationRowsReceived: {
     code: "migration_rows_received",

@@ -129,7 +129,17 @@ class ReleaseBuilder {
     row.set("text", name, this.node.name, isRebuilt || !this.node.isCaptured(table));
   }
 
+  /** A rebuild resets the counter. A row that then takes a deleted row's ID is doubled by a node that repeats the step. */
+  private mayReuseId(): boolean {
+    const { cluster, node, release } = this;
+    if (!cluster.has("repeat") || (!release.rebuilt.includes("post") && node.isCaptured("post"))) return false;
+    const [next] = node.column("SELECT ifnull(max(id), 0) + 1 FROM post");
+    return cluster.nodes.flatMap((other) => other.column(`SELECT token FROM post WHERE id = ${next}`))
+      .some((token) => cluster.expected.rows.get(String(token))?.deletion !== undefined);
+  }
+
   private insertRow(name: string): void {
+    if (this.mayReuseId()) return;
     const columns = this.release.schema.post!.filter(({ id }) => id !== "id");
     const text = columns.find(({ id }) => id === "text")!;
     this.release.statements.push(`INSERT INTO post(token, ${text.name}) VALUES ('${name}', 'seeded')`);
