@@ -38,6 +38,7 @@ import { setDatabasesAside, setDataDirectoryAside } from "../host/previous_clust
 import { createDirectoryDurably, renameDurably } from "../runtime/atomic_file.ts";
 import { systemRuntime } from "../runtime/system_runtime.ts";
 import { retry, type RetryPolicy, waitForBroker } from "../core/retry.ts";
+import { disconnectOnExit } from "../nats/disposal.ts";
 
 /** The file in the data directory that contains the member's private key. */
 export const KEY_FILE = "member.nkey";
@@ -257,12 +258,9 @@ export async function downloadMemberDatabase(
     "waiting for a broker to download the database from",
     async () => {
       const broker = await connectNewMember(effective, runtime, signal);
-      try {
-        await admit?.(broker);
-        await cloneMember(broker, dbPath, runtime, signal, { readOnly: effective.config.readOnly });
-      } finally {
-        await broker.close();
-      }
+      await using _connection = disconnectOnExit(broker);
+      await admit?.(broker);
+      await cloneMember(broker, dbPath, runtime, signal, { readOnly: effective.config.readOnly });
     },
     runtime,
     signal,

@@ -95,15 +95,11 @@ export class ClusterBroker {
 
   /** Waits until `size` brokers are running, fully meshed and caught up. Rejects if the signal is aborted. */
   async waitUntilComplete(size: number, signal: AbortSignal): Promise<void> {
-    const inspector = new ClusterInspector(this.server);
-    try {
-      for (;; await sleep(POLL_INTERVAL_MS, undefined, { signal })) {
-        const view = await inspector.fetchView(false).catch(() => undefined);
-        if (view === undefined || !hasQuorum(view) || view.running.length < size) continue;
-        if (await inspector.isComplete(size).catch(() => false)) return;
-      }
-    } finally {
-      await inspector.close();
+    await using inspector = new ClusterInspector(this.server);
+    for (;; await sleep(POLL_INTERVAL_MS, undefined, { signal })) {
+      const view = await inspector.fetchView(false).catch(() => undefined);
+      if (view === undefined || !hasQuorum(view) || view.running.length < size) continue;
+      if (await inspector.isComplete(size).catch(() => false)) return;
     }
   }
 

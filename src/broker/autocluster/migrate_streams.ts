@@ -39,7 +39,7 @@ const ESTIMATE_AFTER_MS = 20_000;
 /** The highest compression ratio assumed. Chunks are compressed, but only the streams' uncompressed size is known. */
 const MAX_COMPRESSION_RATIO = 4;
 
-export interface JetStreamSession {
+export interface JetStreamSession extends AsyncDisposable {
   readonly connection: NatsConnection;
   readonly manager: JetStreamManager;
 }
@@ -56,7 +56,8 @@ export async function openJetStreamSession({ url, credentialsFile }: EmbeddedSer
     reconnect: false,
     ...options,
   });
-  return { connection, manager: await jetstreamManager(connection, { checkAPI: false, timeout: API_TIMEOUT_MS }) };
+  const manager = await jetstreamManager(connection, { checkAPI: false, timeout: API_TIMEOUT_MS });
+  return { connection, manager, [Symbol.asyncDispose]: () => connection.close() };
 }
 
 /** Copying the streams would delay replication for longer than is allowed. */

@@ -26,55 +26,39 @@ export async function enforceReplicaCounts(
   replicas: number,
   excludedBroker?: string,
 ): Promise<string[]> {
-  const session = await openJetStreamSession(server);
-  const inspector = new ClusterInspector(server);
-  try {
-    const underReplicated: string[] = [];
-    for await (const name of session.manager.streams.names()) {
-      const reason = await enforceStreamReplicas(session, inspector, name, replicas, excludedBroker).catch((error) =>
-        String(error)
-      );
-      if (reason !== undefined) underReplicated.push(`${name}: ${reason}`);
-    }
-    return underReplicated;
-  } finally {
-    await Promise.all([session.connection.close(), inspector.close()]);
+  await using session = await openJetStreamSession(server);
+  await using inspector = new ClusterInspector(server);
+  const underReplicated: string[] = [];
+  for await (const name of session.manager.streams.names()) {
+    const reason = await enforceStreamReplicas(session, inspector, name, replicas, excludedBroker).catch((error) =>
+      String(error)
+    );
+    if (reason !== undefined) underReplicated.push(`${name}: ${reason}`);
   }
+  return underReplicated;
 }
 
 /** Removes a broker from a stream's replicas. nats-server assigns another broker if one is free. */
 export async function removeReplica(server: EmbeddedServer, stream: string, broker: string): Promise<void> {
-  const { connection } = await openJetStreamSession(server);
-  try {
-    const request = JSON.stringify({ peer: parsePeerId(broker) ?? broker });
-    const response = await connection.request(`${REMOVE_PEER_SUBJECT}.${stream}`, request, {
-      timeout: REMOVE_PEER_TIMEOUT_MS,
-    });
-    const { error } = v.parse(responseSchema, response.json());
-    if (error !== undefined && !REPLICA_REMOVED_CODES.includes(error.err_code)) throw new Error(error.description);
-  } finally {
-    await connection.close();
-  }
+  await using session = await openJetStreamSession(server);
+  const request = JSON.stringify({ peer: parsePeerId(broker) ?? broker });
+  const response = await session.connection.request(`${REMOVE_PEER_SUBJECT}.${stream}`, request, {
+    timeout: REMOVE_PEER_TIMEOUT_MS,
+  });
+  const { error } = v.parse(responseSchema, response.json());
+  if (error !== undefined && !REPLICA_REMOVED_CODES.includes(error.err_code)) throw new Error(error.description);
 }
 
 /** Gives a stream that is on too few brokers another one. nats-server assigns replicas only when their count changes. */
 export async function reassignReplicas(server: EmbeddedServer, stream: string, replicas: number): Promise<void> {
-  const session = await openJetStreamSession(server);
-  try {
-    for (const count of [replicas - 1, replicas]) await setReplicaCount(session, stream, count);
-  } finally {
-    await session.connection.close();
-  }
+  await using session = await openJetStreamSession(server);
+  for (const count of [replicas - 1, replicas]) await setReplicaCount(session, stream, count);
 }
 
 /** Limits each stream's voters to its assigned replicas, which nats-server does at any update of the stream. */
 export async function resetVoters(server: EmbeddedServer): Promise<void> {
-  const { manager, connection } = await openJetStreamSession(server);
-  try {
-    for await (const name of manager.streams.names()) await manager.streams.update(name, {});
-  } finally {
-    await connection.close();
-  }
+  await using session = await openJetStreamSession(server);
+  for await (const name of session.manager.streams.names()) await session.manager.streams.update(name, {});
 }
 
 async function setReplicaCount(session: JetStreamSession, stream: string, count: number): Promise<void> {
@@ -84,12 +68,8 @@ async function setReplicaCount(session: JetStreamSession, stream: string, count:
 
 /** Resumes all paused streams. Call this if the broker that paused them has died. */
 export async function resumeAllStreams(server: EmbeddedServer): Promise<void> {
-  const session = await openJetStreamSession(server);
-  try {
-    for await (const { config } of session.manager.streams.list()) await resumeStream(session, config);
-  } finally {
-    await session.connection.close();
-  }
+  await using session = await openJetStreamSession(server);
+  for await (const { config } of session.manager.streams.list()) await resumeStream(session, config);
 }
 
 /** Resumes a paused stream. Returns false if it was not paused. */

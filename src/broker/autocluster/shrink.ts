@@ -112,21 +112,17 @@ async function dismissMembers(
 
 /** Resolves once this broker holds the only replica of every stream. Rejects on abort, and can be called again. */
 export async function consolidateStreams(server: EmbeddedServer, signal: AbortSignal): Promise<void> {
-  const session = await openJetStreamSession(server);
-  const overview = new ClusterInspector(server);
-  try {
-    const context = { ...session, own: server.name, overview, signal };
-    // Repeat until a pass changes nothing, because streams may be created or replicated again concurrently.
-    for (let isDone = false; !isDone;) {
-      isDone = true;
-      for await (const name of session.manager.streams.names()) {
-        for (; !await advanceStream(context, name); isDone = false) {
-          await sleep(POLL_INTERVAL_MS, undefined, { signal });
-        }
+  await using session = await openJetStreamSession(server);
+  await using overview = new ClusterInspector(server);
+  const context = { ...session, own: server.name, overview, signal };
+  // Repeat until a pass changes nothing, because streams may be created or replicated again concurrently.
+  for (let isDone = false; !isDone;) {
+    isDone = true;
+    for await (const name of session.manager.streams.names()) {
+      for (; !await advanceStream(context, name); isDone = false) {
+        await sleep(POLL_INTERVAL_MS, undefined, { signal });
       }
     }
-  } finally {
-    await Promise.all([session.connection.close(), overview.close()]);
   }
 }
 

@@ -18,6 +18,7 @@ import { type BrokerFiles, getBrokerFiles, readBrokerState } from "../server/fil
 import { stopOrphanedServers } from "../server/orphan_processes.ts";
 import { isStorageFormatSupported } from "../server/storage_format.ts";
 import { readLatestMessages, type StoredMessage } from "../server/store_integrity.ts";
+import { disconnectOnExit } from "../../nats/disposal.ts";
 
 /** A start waits this long at most. The comparison is then repeated while the broker runs. */
 const COMPARISON_TIMEOUT_MS = 5_000;
@@ -74,18 +75,15 @@ export class StoreDivergence {
       auth: { kind: "credentials", file: this.keyFile },
       gateways: { ownAddress: () => undefined, readAuthorities: () => this.plans.authorities, retriesRejections: true },
     }, this.log);
-    try {
-      const manager = await jetstreamManager(link.connection, { checkAPI: false });
-      for (const [stream, messages] of this.#unconfirmed) {
-        const info = await findStream(manager, stream);
-        const lost = info && await Promise.all(messages.map((message) => isLost(manager, info, message)));
-        if (!lost?.includes(true)) this.#unconfirmed.delete(stream);
-        else if (hasMajorityWithout(readBrokerState(this.#files)?.serverName, info!)) return stream;
-      }
-      return undefined;
-    } finally {
-      await link.close();
+    await using _connection = disconnectOnExit(link);
+    const manager = await jetstreamManager(link.connection, { checkAPI: false });
+    for (const [stream, messages] of this.#unconfirmed) {
+      const info = await findStream(manager, stream);
+      const lost = info && await Promise.all(messages.map((message) => isLost(manager, info, message)));
+      if (!lost?.includes(true)) this.#unconfirmed.delete(stream);
+      else if (hasMajorityWithout(readBrokerState(this.#files)?.serverName, info!)) return stream;
     }
+    return undefined;
   }
 }
 

@@ -3,7 +3,7 @@
  * separate file that is written or deleted atomically, so `marmot invite` and the running node need no lock.
  */
 import { createHash, randomBytes } from "node:crypto";
-import { closeSync, constants, existsSync, fchownSync, openSync, readFileSync, rmSync, statSync } from "node:fs";
+import { constants, existsSync, fchownSync, openSync, readFileSync, rmSync, statSync } from "node:fs";
 import { join } from "node:path";
 import process from "node:process";
 import * as v from "valibot";
@@ -20,6 +20,7 @@ import {
 } from "../server/authorized_keys.ts";
 import type { IssuedInvitation } from "./access_registry.ts";
 import { deriveVoucherKey } from "./voucher.ts";
+import { closeOnExit } from "../../runtime/files.ts";
 
 const SECRET_BYTES = 16;
 const FAILURE_RECORD = "failure";
@@ -242,12 +243,8 @@ export class GatewayStore {
     const { uid, gid } = statSync(this.nodeFolder);
     if (process.getuid?.() !== 0 || statSync(path).uid === uid) return;
     // Root must not follow a symbolic link here, and Deno 2.6 does not export lchownSync.
-    const descriptor = openSync(path, constants.O_RDONLY | constants.O_NOFOLLOW);
-    try {
-      fchownSync(descriptor, uid, gid);
-    } finally {
-      closeSync(descriptor);
-    }
+    using file = closeOnExit(openSync(path, constants.O_RDONLY | constants.O_NOFOLLOW));
+    fchownSync(file.descriptor, uid, gid);
   }
 }
 

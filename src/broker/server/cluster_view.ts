@@ -371,6 +371,10 @@ export class ClusterInspector {
     await (await this.#connecting?.catch(() => undefined))?.close();
   }
 
+  [Symbol.asyncDispose](): Promise<void> {
+    return this.close();
+  }
+
   #connect(): Promise<NatsConnection> {
     if (this.#connecting !== undefined) return this.#connecting;
     const { url, systemCredentialsFile, tls } = this.server;

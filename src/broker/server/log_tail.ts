@@ -35,16 +35,12 @@ export class ServerLogTail {
     if (size < this.#position) this.#position = 0;
     const start = Math.max(this.#position, size - MAX_READ_BYTES);
     const bytes = new Uint8Array(size - start);
-    const handle = await open(this.file, "r");
-    try {
-      const { bytesRead } = await handle.read(bytes, 0, bytes.length, start);
-      this.#position = start + bytesRead;
-      const lines = (this.#partialLine + new TextDecoder().decode(bytes.subarray(0, bytesRead))).split("\n");
-      this.#partialLine = lines.pop() ?? "";
-      return lines.map(parseLine).filter((line) => line !== undefined);
-    } finally {
-      await handle.close();
-    }
+    await using handle = await open(this.file, "r");
+    const { bytesRead } = await handle.read(bytes, 0, bytes.length, start);
+    this.#position = start + bytesRead;
+    const lines = (this.#partialLine + new TextDecoder().decode(bytes.subarray(0, bytesRead))).split("\n");
+    this.#partialLine = lines.pop() ?? "";
+    return lines.map(parseLine).filter((line) => line !== undefined);
   }
 }
 

@@ -6,6 +6,7 @@ import * as v from "valibot";
 import { createAuthenticator } from "../../nats/credentials.ts";
 import { connectTransport, LOCAL_REQUEST_OPTIONS } from "../../nats/transport.ts";
 import type { InspectorTarget } from "./cluster_view.ts";
+import { disconnectOnExit } from "../../nats/disposal.ts";
 
 const TIMEOUT_MS = 10_000;
 
@@ -23,11 +24,8 @@ export async function requestReload({ url, systemCredentialsFile, tls }: Inspect
     ...(authenticator === undefined ? {} : { authenticator }),
     ...(tls === undefined ? {} : { tls }),
   });
-  try {
-    const subject = `$SYS.REQ.SERVER.${connection.info?.server_id}.RELOAD`;
-    const { error } = v.parse(responseSchema, (await connection.request(subject, "", { timeout: TIMEOUT_MS })).json());
-    if (error !== undefined) throw new Error(`the broker rejected its new configuration: ${error.description}`);
-  } finally {
-    await connection.close();
-  }
+  await using _connection = disconnectOnExit(connection);
+  const subject = `$SYS.REQ.SERVER.${connection.info?.server_id}.RELOAD`;
+  const { error } = v.parse(responseSchema, (await connection.request(subject, "", { timeout: TIMEOUT_MS })).json());
+  if (error !== undefined) throw new Error(`the broker rejected its new configuration: ${error.description}`);
 }

@@ -16,6 +16,7 @@ import type { Report } from "./output.ts";
 import { describeOmissions } from "../../snapshot/manifest.ts";
 import { checkDestination } from "../../snapshot/download.ts";
 import { isEmptyFile } from "../../state/data_directory.ts";
+import { disconnectOnExit } from "../../nats/disposal.ts";
 
 const TOKEN_BYTES = 8;
 
@@ -32,14 +33,11 @@ async function download({ effective, runtime, signal }: CommandContext, to: stri
   const { dbPath } = resolveDatabasePaths(to);
   if (!isEmptyFile(dbPath)) checkDestination(dbPath, false);
   const broker = await connectServer(effective, runtime.log, signal);
-  try {
-    const manifest = await cloneMember(broker, dbPath, runtime, signal);
-    const { bytes, emptied, behind } = manifest;
-    const text = [`Created ${to}: ${formatBytes(bytes)}.`, ...describeOmissions(manifest)].join("\n");
-    return { text, json: { to, bytes, emptied, behind } };
-  } finally {
-    await broker.close();
-  }
+  await using _connection = disconnectOnExit(broker);
+  const manifest = await cloneMember(broker, dbPath, runtime, signal);
+  const { bytes, emptied, behind } = manifest;
+  const text = [`Created ${to}: ${formatBytes(bytes)}.`, ...describeOmissions(manifest)].join("\n");
+  return { text, json: { to, bytes, emptied, behind } };
 }
 
 /** Reserves an ID partition. Returns undefined if no broker is known or the request fails. A failure is logged. */
@@ -50,16 +48,13 @@ async function reservePartition(
   try {
     const broker = await connectNodeBroker(effective, site, signal);
     if (broker === undefined) return undefined;
-    try {
-      return await allocateClonePartition(
-        broker.registry,
-        runtime,
-        bytesToHex(runtime.random.bytes(TOKEN_BYTES)),
-        signal,
-      );
-    } finally {
-      await broker.close();
-    }
+    await using _connection = disconnectOnExit(broker);
+    return await allocateClonePartition(
+      broker.registry,
+      runtime,
+      bytesToHex(runtime.random.bytes(TOKEN_BYTES)),
+      signal,
+    );
   } catch (error) {
     signal.throwIfAborted();
     log.warn("cannot reserve an ID partition for the clone", {

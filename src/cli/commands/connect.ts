@@ -24,6 +24,7 @@ import { readNodeSecret } from "../../app/saved_settings.ts";
 import type { CommandContext } from "./context.ts";
 import { waitForStartup } from "../../state/startup.ts";
 import { readStatusFile } from "../../state/status.ts";
+import { disconnectOnExit } from "../../nats/disposal.ts";
 
 /** A logger that discards all messages. */
 export const SILENT_LOG: Log = { debug() {}, info() {}, warn() {}, error() {} };
@@ -132,11 +133,8 @@ export async function withBroker<T>(
   connectTimeoutMs = 0,
 ): Promise<T> {
   const broker = await requireBroker(context, connectTimeoutMs);
-  try {
-    return await action(broker);
-  } finally {
-    await broker.close();
-  }
+  await using _connection = disconnectOnExit(broker);
+  return await action(broker);
 }
 
 /** Like `withBroker`, but the caller closes the connection. */

@@ -26,15 +26,9 @@ export interface ListedBroker {
 export async function listBrokers(dbPath: string): Promise<readonly ListedBroker[] | undefined> {
   const endpoint = await findLocalBroker(dbPath);
   if (endpoint === undefined || !existsSync(endpoint.systemCredentialsFile)) return undefined;
-  const overview = new ClusterInspector(endpoint);
-  try {
-    return summarizeBrokers(await overview.fetchSettledView());
-  } catch {
-    // The node list is still useful without the broker list.
-    return undefined;
-  } finally {
-    await overview.close();
-  }
+  await using overview = new ClusterInspector(endpoint);
+  // The node list is still useful without the broker list.
+  return await overview.fetchSettledView().then(summarizeBrokers).catch(() => undefined);
 }
 
 /** Returns the settings for querying this node's broker, based on the saved join information. */

@@ -15,6 +15,7 @@ import { formatSnapshotSizes } from "./snapshots.ts";
 import { connectIfRunning, requireStoreWriter } from "./store_writer.ts";
 import { forSiteWithUploads } from "./with_uploads.ts";
 import { describeOmissions } from "../../../snapshot/manifest.ts";
+import { disconnectOnExit } from "../../../nats/disposal.ts";
 
 /** A long job on another node must not prevent a backup. */
 const LEASE_TIMEOUT_MS = 30_000;
@@ -40,7 +41,7 @@ async function snapshot(context: CommandContext, takeOver: boolean, moment: Mome
   const store = await openStore(context);
   await requireStoreWriter(context, store, takeOver);
   const broker = await connectIfRunning(context);
-  await using _connection = { [Symbol.asyncDispose]: async () => await broker?.close() };
+  await using _connection = disconnectOnExit(broker);
   const clockLeadMs = moment.clockLeadMs ??= await measureClockLead(broker?.streams ?? [], runtime.log);
   const clone = (moment.clones ??= await cloneUnderLease(context)).get(findDatabase(dbPath, false).dbPath);
   const marker = broker && new SiteMarker(broker, runtime.log);

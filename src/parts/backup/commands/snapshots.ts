@@ -17,6 +17,7 @@ import { describeMissingPeriod } from "../../../cli/commands/timestamps.ts";
 import type { Report } from "../../../cli/commands/output.ts";
 import { type CommandContext, openStore } from "../../../cli/commands/context.ts";
 import { combineReports, type NamedReport } from "../../../cli/commands/whole_site.ts";
+import { disconnectOnExit } from "../../../nats/disposal.ts";
 
 const NO_SNAPSHOTS = "There are no snapshots.";
 
@@ -59,16 +60,13 @@ async function listBrokerSnapshots(context: CommandContext): Promise<Report | un
     ? await connectServer(effective, runtime.log, signal)
     : undefined;
   if (broker?.newest === undefined) return undefined;
-  try {
-    const { text, json } = await listSnapshots(broker.newest, signal);
-    const latestStored = await readLastSnapshot(broker.registry);
-    if (latestStored === undefined) return { text, json };
-    const storeHint =
-      `The nodes store snapshots in ${latestStored.store}, most recently at ${latestStored.time}. Use --store to list them.`;
-    return { text: text === NO_SNAPSHOTS ? storeHint : `${text}\n${storeHint}`, json };
-  } finally {
-    await broker.close();
-  }
+  await using _connection = disconnectOnExit(broker);
+  const { text, json } = await listSnapshots(broker.newest, signal);
+  const latestStored = await readLastSnapshot(broker.registry);
+  if (latestStored === undefined) return { text, json };
+  const storeHint =
+    `The nodes store snapshots in ${latestStored.store}, most recently at ${latestStored.time}. Use --store to list them.`;
+  return { text: text === NO_SNAPSHOTS ? storeHint : `${text}\n${storeHint}`, json };
 }
 
 /** Lists the snapshots in a store, followed by any unreadable manifests. */

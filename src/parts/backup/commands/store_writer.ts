@@ -10,6 +10,7 @@ import { findDatabase, formatLeaseHolder, isRunning, toCommandError } from "../.
 import { bytesToHex } from "../../../wire/bytes.ts";
 import { connectNodeBroker } from "../../../cli/commands/connect.ts";
 import type { CommandContext } from "../../../cli/commands/context.ts";
+import { disconnectOnExit } from "../../../nats/disposal.ts";
 
 /**
  * Checks that this copy of the cluster may write to the store.
@@ -35,14 +36,11 @@ export async function requireStoreWriter(context: CommandContext, store: Store, 
     else if (record.node === node && record.location !== location) throw otherWriterError(store, record);
     return;
   }
-  try {
-    const { registry } = broker;
-    const writer = { session: bytesToHex(runtime.random.bytes(8)), counter: 1, node, location };
-    if (takeOver) await recordWriter({ store, cluster, registry }, writer, record, signal);
-    else if (!await isKnownWriter(registry, record)) throw otherWriterError(store, record);
-  } finally {
-    await broker.close();
-  }
+  await using _connection = disconnectOnExit(broker);
+  const { registry } = broker;
+  const writer = { session: bytesToHex(runtime.random.bytes(8)), counter: 1, node, location };
+  if (takeOver) await recordWriter({ store, cluster, registry }, writer, record, signal);
+  else if (!await isKnownWriter(registry, record)) throw otherWriterError(store, record);
 }
 
 /** Connects to the broker of a running node. Returns undefined if that is not possible. */
