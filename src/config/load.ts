@@ -5,7 +5,7 @@ import { dirname, join, resolve } from "node:path";
 import { parse as parseToml, TomlError } from "smol-toml";
 import * as v from "valibot";
 import { type Config, type ConfigOption, type OptionKey, OPTIONS, VARIABLE_PREFIX } from "./options.ts";
-import { EXIT, MarmotError } from "../core/errors.ts";
+import { EXIT, MarmotError, unlessFailing } from "../core/errors.ts";
 import { redactValue, stripUserInfo } from "../core/redaction.ts";
 import { findConflicts, separateCredentials } from "./validate.ts";
 import type { EffectiveConfig, Origin } from "./effective.ts";
@@ -217,10 +217,5 @@ function findKeyPosition(text: string, key: string): Position {
 
 /** Returns false if the text ends inside a multi-line string or array, where a line may only resemble a key. */
 function isCompleteToml(start: string): boolean {
-  try {
-    parseToml(start);
-    return true;
-  } catch {
-    return false;
-  }
+  return unlessFailing(() => parseToml(start)) !== undefined;
 }

@@ -159,8 +159,7 @@ function inRange(parse: (text: string) => number | undefined, min: string, max: 
 
 export function hostPort(example = "127.0.0.1:4222 or [::1]:4222") {
   const allowed = `a host and port, such as ${example}`;
-  const address = v.pipe(v.string(allowed), v.check((value) => parseHostPort(value) !== undefined, allowed));
-  return text("HOST:PORT", v.optional(address));
+  return checkedString("HOST:PORT", (value) => parseHostPort(value) !== undefined, allowed);
 }
 
 export function urls(...schemes: string[]) {

@@ -306,15 +306,10 @@ function combineConnectErrors(addresses: readonly NatsAddress[], causes: readonl
  * Connects, and retries briefly if the login is rejected. A server rejects logins that are in progress while it reloads
  * its configuration, which the embedded broker does whenever a node joins or is removed.
  */
-async function connectWithRetry(options: NodeConnectionOptions): Promise<NatsConnection> {
-  for (let attempt = 1;; attempt++) {
-    try {
-      return await connectTransport(options);
-    } catch (error) {
-      if (!isLoginRejected(error) || attempt === LOGIN_ATTEMPTS) throw error;
-      await new Promise((resolve) => setTimeout(resolve, attempt * RECONNECT_WAIT_MS));
-    }
-  }
+function connectWithRetry(options: NodeConnectionOptions): Promise<NatsConnection> {
+  const policy: RetryPolicy = (error, attempt) =>
+    isLoginRejected(error) && attempt + 1 < LOGIN_ATTEMPTS ? (attempt + 1) * RECONNECT_WAIT_MS : undefined;
+  return retry(() => connectTransport(options), policy, systemClock);
 }
 
 function requireVersion(version: string, server: string): void {

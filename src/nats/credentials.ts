@@ -3,7 +3,6 @@ import {
   type Authenticator,
   credsAuthenticator,
   nkeyAuthenticator,
-  nkeys,
   tokenAuthenticator,
   usernamePasswordAuthenticator,
 } from "@nats-io/transport-node";
@@ -32,7 +31,10 @@ export function createAuthenticator(
   if (chosen === undefined) return undefined;
   if (chosen.kind === "password") return usernamePasswordAuthenticator(chosen.user, chosen.password);
   if (chosen.kind === "token") return tokenAuthenticator(chosen.token);
-  const { file } = chosen;
+  return createFileAuthenticator(chosen.file);
+}
+
+export function createFileAuthenticator(file: string): Authenticator {
   let current = parseCredentials(file, readText(file, "--nats-credentials"));
   return (nonce?: string) => {
     try {
@@ -71,30 +73,20 @@ function parseCredentials(file: string, content: string): Authenticator {
       EXIT.usage,
     );
   }
-  const bytes = encoder.encode(seed);
-  try {
-    nkeys.fromSeed(bytes);
-  } catch {
-    throw corruptCredentialsError(file);
-  }
-  return nkeyAuthenticator(bytes);
+  return validateAuthenticator(file, nkeyAuthenticator(encoder.encode(seed)));
 }
 
-/** Calls the authenticator once, because nats.js does not parse a .creds file until the server requests it. */
+/** Calls the authenticator once, because nats.js does not parse credentials until the server requests them. */
 function validateAuthenticator(file: string, authenticator: Authenticator): Authenticator {
   try {
     authenticator("check");
   } catch {
-    throw corruptCredentialsError(file);
+    throw new MarmotError(
+      `Cannot use the credentials file ${file}: it is corrupt or truncated. Copy it again from its source.`,
+      EXIT.usage,
+    );
   }
   return authenticator;
-}
-
-function corruptCredentialsError(file: string): MarmotError {
-  return new MarmotError(
-    `Cannot use the credentials file ${file}: it is corrupt or truncated. Copy it again from its source.`,
-    EXIT.usage,
-  );
 }
 
 /**

@@ -4,7 +4,7 @@
  */
 import { setTimeout as sleep } from "node:timers/promises";
 import type { Lease } from "../core/broker_interface.ts";
-import { errorMessage, IdentityConflictError } from "../core/errors.ts";
+import { errorMessage, IdentityConflictError, unlessFailing } from "../core/errors.ts";
 import type { Log } from "../core/runtime_interface.ts";
 import type { KvEntry, KvStore } from "./kv_store.ts";
 
@@ -30,10 +30,7 @@ export interface LeaseClaim {
 }
 
 /** The value of a lease key, stored as JSON. */
-interface LeaseValue {
-  readonly nonce: string;
-  readonly holder: string;
-}
+type LeaseValue = Omit<LeaseClaim, "nodeId">;
 
 /** Acquires the lease for a node ID and keeps renewing it. See `Registry.lease`. */
 export async function acquireLease(
@@ -74,13 +71,9 @@ function serializeClaim({ nonce, holder }: LeaseClaim): string {
 /** Returns undefined if the key is free. An unparsable value counts as a lease with an unknown holder. */
 function parseLease({ text }: KvEntry): LeaseValue | undefined {
   if (text === undefined) return undefined;
-  try {
-    const value: unknown = JSON.parse(text);
-    if (typeof value === "object" && value !== null && "nonce" in value && "holder" in value) {
-      return { nonce: String(value.nonce), holder: String(value.holder) };
-    }
-  } catch {
-    // Invalid JSON is handled below.
+  const value: unknown = unlessFailing(() => JSON.parse(text));
+  if (typeof value === "object" && value !== null && "nonce" in value && "holder" in value) {
+    return { nonce: String(value.nonce), holder: String(value.holder) };
   }
   return { nonce: "", holder: text };
 }

@@ -194,7 +194,7 @@ export class KvRegistry implements Registry {
         if (await this.store.set(key, next, revision) !== undefined) return next;
       }
     } catch (error) {
-      throw error instanceof MarmotError ? error : wrapJetStreamError(`update the registry entry ${key}`, error);
+      throw wrapJetStreamError(`update the registry entry ${key}`, error);
     }
   }
 
@@ -206,7 +206,7 @@ export class KvRegistry implements Registry {
     try {
       return (await this.watcher.read(key)).text;
     } catch (error) {
-      throw error instanceof MarmotError ? error : wrapJetStreamError(`read the registry entry ${key}`, error);
+      throw wrapJetStreamError(`read the registry entry ${key}`, error);
     }
   }
 
@@ -215,7 +215,7 @@ export class KvRegistry implements Registry {
       this.store.announce(key, text);
       await this.store.put(key, text);
     } catch (error) {
-      throw error instanceof MarmotError ? error : wrapJetStreamError(`update the registry entry ${key}`, error);
+      throw wrapJetStreamError(`update the registry entry ${key}`, error);
     }
   }
 

@@ -11,7 +11,7 @@ import {
   type StreamState,
 } from "@nats-io/jetstream";
 import { createInbox, errors, type Msg, type NatsConnection, type Subscription } from "@nats-io/transport-node";
-import { createAuthenticator } from "../../nats/credentials.ts";
+import { createFileAuthenticator } from "../../nats/credentials.ts";
 import { JETSTREAM, jetStreamCode } from "../../nats/errors.ts";
 import { hedgedRequest } from "../../nats/hedged_request.ts";
 import { isExpendable } from "../../nats/object_store.ts";
@@ -46,15 +46,12 @@ export interface JetStreamSession extends AsyncDisposable {
 
 /** Connects to a broker as its own user. It does not reconnect, because a copy cannot survive a server restart. */
 export async function openJetStreamSession({ url, credentialsFile }: EmbeddedServer): Promise<JetStreamSession> {
-  const authenticator = createAuthenticator({ kind: "credentials", file: credentialsFile }, []);
-  const options = authenticator === undefined ? {} : { authenticator };
-  const name = "marmot streams";
   const connection = await connectTransport({
-    name,
+    name: "marmot streams",
     servers: url,
     timeout: API_TIMEOUT_MS,
     reconnect: false,
-    ...options,
+    authenticator: createFileAuthenticator(credentialsFile),
   });
   const manager = await jetstreamManager(connection, { checkAPI: false, timeout: API_TIMEOUT_MS });
   return { connection, manager, [Symbol.asyncDispose]: () => connection.close() };

@@ -18,9 +18,8 @@ import type { EmbeddedServer } from "../server/supervisor.ts";
 import { buildPauseUpdate, buildResumeUpdate } from "../../nats/stream_pause.ts";
 import { resumeStream } from "./replica_count.ts";
 import { type JetStreamSession, openJetStreamSession, persistReplicas } from "./migrate_streams.ts";
+import { stepDown } from "../server/cluster_monitor.ts";
 
-const STEP_DOWN_SUBJECT = "$JS.API.STREAM.LEADER.STEPDOWN";
-const STEP_DOWN_TIMEOUT_MS = 3_000;
 const POLL_INTERVAL_MS = 250;
 const APPLY_POLL_INTERVAL_MS = 20;
 const CONSOLIDATE_TIMEOUT_MS = 5 * 60_000;
@@ -147,10 +146,8 @@ async function advanceStream(context: ShrinkContext, name: string): Promise<bool
   else if (num_replicas === 1) return true;
   // nats-server would let this broker lead even while its replica is still catching up.
   else if (!await overview.isHealthy()) return false;
-  else if (cluster?.leader !== own) {
-    const request = JSON.stringify({ placement: { preferred: own } });
-    await connection.request(`${STEP_DOWN_SUBJECT}.${name}`, request, { timeout: STEP_DOWN_TIMEOUT_MS });
-  } else {
+  else if (cluster?.leader !== own) await stepDown(connection, { stream: name, to: own });
+  else {
     const pauseUpdate = BUCKET_STREAM_PATTERN.test(name) ? {} : buildPauseUpdate(config);
     const resumeUpdate = buildResumeUpdate({ ...config, ...pauseUpdate });
     await persistReplicas(context, config);

@@ -2,6 +2,7 @@
 import { Buffer } from "node:buffer";
 import { createHash } from "node:crypto";
 import { nkeys } from "@nats-io/transport-node";
+import { unlessFailing } from "../../core/errors.ts";
 
 /** Returns the text to sign. It is part of the join protocol and must not change. */
 function buildStatement(authority: string): Uint8Array {
@@ -15,9 +16,6 @@ export function createKeyProof(seed: string, authority: string): string {
 
 /** Returns true if the owner of the public nkey signed the proof for the gateway that has this CA certificate. */
 export function verifyKeyProof(key: string, authority: string, proof: string): boolean {
-  try {
-    return nkeys.fromPublic(key).verify(buildStatement(authority), Buffer.from(proof, "base64url"));
-  } catch {
-    return false;
-  }
+  const signature = Buffer.from(proof, "base64url");
+  return unlessFailing(() => nkeys.fromPublic(key).verify(buildStatement(authority), signature)) ?? false;
 }

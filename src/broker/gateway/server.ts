@@ -1,7 +1,7 @@
 /** Runs the gateway, which admits invited nodes and forwards the connections of existing members to the broker. */
 import { setTimeout as sleep } from "node:timers/promises";
 import { runTask } from "../../core/task_runner.ts";
-import { errorMessage, MarmotError } from "../../core/errors.ts";
+import { errorMessage, MarmotError, unlessFailing } from "../../core/errors.ts";
 import type { Log } from "../../core/runtime_interface.ts";
 import { systemRuntime } from "../../runtime/system_runtime.ts";
 import { BROKERS_KEY, ClusterPlanStore } from "../server/cluster_topology.ts";
@@ -229,12 +229,8 @@ export class Gateway {
 
 /** Parses an untrusted request, and coerces its fields to the expected types. */
 export function parseJoinRequest(text: string): JoinRequest {
-  let fields: Partial<Record<keyof JoinRequest, unknown>> = {};
-  try {
-    fields = JSON.parse(text) ?? {};
-  } catch {
-    // A malformed request is rejected later, because it has no secret.
-  }
+  // A malformed request is rejected later, because it has no secret.
+  const fields: Partial<Record<keyof JoinRequest, unknown>> = unlessFailing(() => JSON.parse(text)) ?? {};
   const { secret = "", key, name, proof, revocations, announcement, invitation } = fields;
   return {
     secret: String(secret),

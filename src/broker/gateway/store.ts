@@ -3,7 +3,7 @@
  * separate file that is written or deleted atomically, so `marmot invite` and the running node need no lock.
  */
 import { createHash, randomBytes } from "node:crypto";
-import { constants, existsSync, fchownSync, openSync, readFileSync, rmSync, statSync } from "node:fs";
+import { constants, existsSync, fchownSync, openSync, rmSync, statSync } from "node:fs";
 import { join } from "node:path";
 import process from "node:process";
 import * as v from "valibot";
@@ -20,7 +20,7 @@ import {
 } from "../server/authorized_keys.ts";
 import type { IssuedInvitation } from "./access_registry.ts";
 import { deriveVoucherKey } from "./voucher.ts";
-import { closeOnExit } from "../../runtime/files.ts";
+import { closeOnExit, readIfExists } from "../../runtime/files.ts";
 
 const SECRET_BYTES = 16;
 const FAILURE_RECORD = "failure";
@@ -218,12 +218,8 @@ export class GatewayStore {
   }
 
   private read<S extends v.GenericSchema>(schema: S, name: string): v.InferOutput<S> | undefined {
-    try {
-      return v.parse(schema, JSON.parse(readFileSync(join(this.folder, name + RECORD_SUFFIX), "utf8")));
-    } catch (error) {
-      if (errorCode(error) === "ENOENT") return undefined;
-      throw error;
-    }
+    const text = readIfExists(join(this.folder, name + RECORD_SUFFIX));
+    return text === undefined ? undefined : v.parse(schema, JSON.parse(text));
   }
 
   private write(name: string, value: unknown): void {

@@ -7,7 +7,7 @@ import { headers, type NatsConnection } from "@nats-io/transport-node";
 import { runTask } from "../../core/task_runner.ts";
 import { BrokerUnreachableError, ClusterNotFormedError } from "../../core/errors.ts";
 import type { Log } from "../../core/runtime_interface.ts";
-import { createAuthenticator } from "../../nats/credentials.ts";
+import { createFileAuthenticator } from "../../nats/credentials.ts";
 import { connectTransport, LOCAL_REQUEST_OPTIONS } from "../../nats/transport.ts";
 import { systemRuntime } from "../../runtime/system_runtime.ts";
 import { decodePulse, PULSE_SUBJECT } from "../../wire/lease_pulse.ts";
@@ -233,13 +233,13 @@ export class ClusterMonitor {
 
   #connect(): Promise<NatsConnection> {
     const { url, credentialsFile, tls } = this.server;
-    const authenticator = createAuthenticator({ kind: "credentials", file: credentialsFile }, []);
-    const encryption = tls === undefined ? {} : { tls };
-    const options = { name: "marmot caretaker", servers: url, maxReconnectAttempts: -1, ...encryption };
     const connecting = connectTransport({
       ...LOCAL_REQUEST_OPTIONS,
-      ...options,
-      ...authenticator && { authenticator },
+      name: "marmot caretaker",
+      servers: url,
+      maxReconnectAttempts: -1,
+      authenticator: createFileAuthenticator(credentialsFile),
+      ...(tls === undefined ? {} : { tls }),
     });
     connecting.then((client) => this.#listen(client), () => this.#client = undefined);
     return connecting;
@@ -256,7 +256,7 @@ export class ClusterMonitor {
   }
 }
 
-async function stepDown(client: NatsConnection, { stream, to }: LeaderTransfer): Promise<void> {
+export async function stepDown(client: NatsConnection, { stream, to }: LeaderTransfer): Promise<void> {
   const request = JSON.stringify({ placement: { preferred: to } });
   await client.request(`${STEP_DOWN_SUBJECT}.${stream}`, request, { timeout: STEP_DOWN_TIMEOUT_MS });
 }

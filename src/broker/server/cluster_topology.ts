@@ -7,11 +7,11 @@ import { existsSync, readFileSync, rmSync } from "node:fs";
 import { join } from "node:path";
 import * as v from "valibot";
 import type { Registry } from "../../core/broker_interface.ts";
-import { errorCode } from "../../core/errors.ts";
 import { RegistryKey } from "../../core/registry_client.ts";
 import { findStablePort } from "./ports.ts";
 import { createDirectoryDurably, writeFileAtomic } from "../../runtime/atomic_file.ts";
 import { BROKERS_KEY_NAME, CLUSTER_SIZE } from "../../nats/replica_count.ts";
+import { readIfExists } from "../../runtime/files.ts";
 
 /** The supported numbers of brokers. Three tolerate one failure, and five tolerate two. */
 export const CLUSTER_SIZES = [3, 5] as const;
@@ -337,12 +337,8 @@ export class ClusterPlanStore {
   }
 
   #readJson<S extends v.GenericSchema>(schema: S, name: string): v.InferOutput<S> | undefined {
-    try {
-      return v.parse(schema, JSON.parse(readFileSync(join(this.path, name), "utf8")));
-    } catch (error) {
-      if (errorCode(error) === "ENOENT") return undefined;
-      throw error;
-    }
+    const text = readIfExists(join(this.path, name));
+    return text === undefined ? undefined : v.parse(schema, JSON.parse(text));
   }
 
   #writeJson(name: string, value: unknown): void {

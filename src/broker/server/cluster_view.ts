@@ -2,7 +2,7 @@
 import { setTimeout as sleep } from "node:timers/promises";
 import type { NatsConnection } from "@nats-io/transport-node";
 import * as v from "valibot";
-import { createAuthenticator } from "../../nats/credentials.ts";
+import { createFileAuthenticator } from "../../nats/credentials.ts";
 import { classifyConnectError } from "../../nats/errors.ts";
 import { connectTransport, LOCAL_REQUEST_OPTIONS } from "../../nats/transport.ts";
 import type { NatsTls } from "../../nats/options.ts";
@@ -378,14 +378,13 @@ export class ClusterInspector {
   #connect(): Promise<NatsConnection> {
     if (this.#connecting !== undefined) return this.#connecting;
     const { url, systemCredentialsFile, tls } = this.server;
-    const authenticator = createAuthenticator({ kind: "credentials", file: systemCredentialsFile }, []);
     const connecting = this.#connecting = connectTransport({
       ...LOCAL_REQUEST_OPTIONS,
       name: "marmot overview",
       servers: url,
       timeout: CONNECT_TIMEOUT_MS,
       maxReconnectAttempts: -1,
-      ...(authenticator === undefined ? {} : { authenticator }),
+      authenticator: createFileAuthenticator(systemCredentialsFile),
       ...(tls === undefined ? {} : { tls }),
     });
     // Do not cache a failed connection attempt.

@@ -10,7 +10,7 @@ import { PRIVATE_DIRECTORY_MODE, PRIVATE_FILE_MODE, readIfExists } from "../../r
 
 const SECRET_BYTES = 24;
 const NAME_BYTES = 4;
-const NKEY_SEED_PATTERN = /^SU[A-Z2-7]{56}$/m;
+export const NKEY_SEED_PATTERN = /^SU[A-Z2-7]{56}$/m;
 const SECRET_PATTERN = /^[\w-]{16,}$/;
 
 /**
@@ -154,8 +154,4 @@ export async function clusterSecret(files: BrokerFiles): Promise<{ secret: strin
       "at least 16 letters, digits, dashes or underscores). Copy the file from another node of this cluster.",
     EXIT.broker,
   );
-}
-
-export function writeConfiguration(files: BrokerFiles, text: string): void {
-  writeFileAtomic(files.configuration, text);
 }

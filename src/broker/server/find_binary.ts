@@ -5,7 +5,7 @@ import { createRequire } from "node:module";
 import { homedir } from "node:os";
 import { delimiter, isAbsolute, join } from "node:path";
 import { arch, env, platform } from "node:process";
-import { EXIT, MarmotError } from "../../core/errors.ts";
+import { EXIT, MarmotError, unlessFailing } from "../../core/errors.ts";
 import { recoverWorkingDirectory } from "../../runtime/working_directory.ts";
 
 /** The release that Marmot is tested with. */
@@ -38,11 +38,8 @@ export function getNatsServerPackageName(machine: { readonly platform: string; r
 
 /** Returns the path of the binary in the npm package installed alongside Marmot, if there is one. */
 function findPackagedNatsServer(): string | undefined {
-  try {
-    return createRequire(import.meta.url).resolve(`${getNatsServerPackageName({ platform, arch })}/bin/${BINARY_NAME}`);
-  } catch {
-    return undefined;
-  }
+  const specifier = `${getNatsServerPackageName({ platform, arch })}/bin/${BINARY_NAME}`;
+  return unlessFailing(() => createRequire(import.meta.url).resolve(specifier));
 }
 
 /** Returns the platform's cache directory for the current user, or undefined if the user has no home directory. */
@@ -50,19 +47,11 @@ export function getCacheDirectory(): string | undefined {
   // The XDG specification requires relative paths to be ignored, since they depend on the working directory.
   if (env.XDG_CACHE_HOME && isAbsolute(env.XDG_CACHE_HOME)) return env.XDG_CACHE_HOME;
   if (platform === "win32" && env.LOCALAPPDATA) return env.LOCALAPPDATA;
-  const home = getHomeDirectory();
-  if (home === undefined) return undefined;
+  // If neither HOME nor the user database has a home directory, Bun throws and Deno returns null.
+  const home = unlessFailing(homedir);
+  if (!home) return undefined;
   if (platform === "win32") return join(home, "AppData", "Local");
   return platform === "darwin" ? join(home, "Library", "Caches") : join(home, ".cache");
-}
-
-/** Returns the home directory from HOME or the user database. If neither has one, Bun throws and Deno returns null. */
-function getHomeDirectory(): string | undefined {
-  try {
-    return homedir() || undefined;
-  } catch {
-    return undefined;
-  }
 }
 
 /**
@@ -127,21 +116,11 @@ export async function readNatsServerVersion(path: string): Promise<string | unde
   const runnable = await access(path, constants.X_OK).then(() => true, () => false);
   if (!runnable) return undefined;
   recoverWorkingDirectory();
-  const output = await new Promise<string>((resolve) => {
-    // Deno throws some spawn errors synchronously instead of passing them to the callback.
-    try {
-      execFile(
-        path,
-        ["--version"],
-        { env: createMinimalEnvironment(), timeout: VERSION_TIMEOUT_MS },
-        (error, stdout) => {
-          resolve(error === null ? String(stdout) : "");
-        },
-      );
-    } catch {
-      resolve("");
-    }
-  });
+  const options = { env: createMinimalEnvironment(), timeout: VERSION_TIMEOUT_MS };
+  // Deno throws some spawn errors synchronously instead of passing them to the callback.
+  const output = await new Promise<string>((resolve, reject) => {
+    execFile(path, ["--version"], options, (error, stdout) => error === null ? resolve(stdout) : reject(error));
+  }).catch(() => "");
   return /^nats-server: v(\d+\.\d+\.\d+)/.exec(output)?.[1];
 }
 

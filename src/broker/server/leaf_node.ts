@@ -6,6 +6,7 @@ import { checkTls, type NatsTls, readText } from "../../nats/credentials.ts";
 import { classifyConnectError, type ConnectFailure } from "../../nats/errors.ts";
 import type { HostPort, Hub, LeafLogin, LeafOptions } from "./server_config.ts";
 import { type NatsServerInfo, readServerInfo, readWebSocketServerInfo } from "./server_info.ts";
+import { type BrokerState, NKEY_SEED_PATTERN } from "./files.ts";
 
 const DEFAULT_LEAF_PORT = 7422;
 const WEBSOCKET_PORTS: Readonly<Record<string, number>> = { ws: 80, wss: 443 };
@@ -16,13 +17,9 @@ const NOT_NATS_FAILURE: ConnectFailure = {
   state: "the endpoint is not a NATS server",
   advice: "Set --leaf-url to the hub's leaf node listener, or to its WebSocket listener (ws://… or wss://…).",
 };
-const NKEY_SEED_PATTERN = /^SU[A-Z2-7]{56}$/m;
 
 /** The hub settings saved by an earlier start. They allow the leaf to start while the hub is unreachable. */
-export interface SavedHubSettings {
-  readonly hubDomain?: string | undefined;
-  readonly hubMaxPayload?: number | undefined;
-}
+export type SavedHubSettings = Pick<BrokerState, "hubDomain" | "hubMaxPayload">;
 
 /**
  * Queries the hub for its settings, and falls back to the saved settings if it is unreachable.

@@ -1,6 +1,7 @@
 /** Tails nats-server's log so that Marmot can forward problems and detect failures that require a restart. */
 import { statSync } from "node:fs";
 import { open } from "node:fs/promises";
+import { unlessFailing } from "../../core/errors.ts";
 
 /** If more than this was written since the last read, only the end is read. */
 const MAX_READ_BYTES = 256 * 1024;
@@ -45,12 +46,8 @@ export class ServerLogTail {
 }
 
 function readFileSize(file: string): number {
-  try {
-    return statSync(file).size;
-  } catch {
-    // The server has not created the file yet, or is rotating it.
-    return 0;
-  }
+  // The server may not have created the file yet, or may be rotating it.
+  return unlessFailing(() => statSync(file).size) ?? 0;
 }
 
 /** Parses a line of the form `[123] 2026/01/31 12:00:00.000000 [ERR] text`. */

@@ -9,6 +9,7 @@ import type { Log } from "../../core/runtime_interface.ts";
 import { readIfExists } from "../../runtime/files.ts";
 import type { BrokerFiles } from "./files.ts";
 import { recoverWorkingDirectory } from "../../runtime/working_directory.ts";
+import { sendSignal } from "../../runtime/process_tree.ts";
 
 const TERM_TIMEOUT_MS = 2_000;
 const KILL_TIMEOUT_MS = 2_000;
@@ -30,7 +31,7 @@ export async function stopOrphanedServers(
   if (found.length === 0) return;
   log.warn("stopping orphaned broker left by a previous Marmot process", { pids: found.join(" ") });
   for (const [signal, timeout] of [["SIGTERM", TERM_TIMEOUT_MS], ["SIGKILL", KILL_TIMEOUT_MS]] as const) {
-    for (const pid of await findServerPids(files, list)) sendSignal(pid, signal);
+    for (const pid of await findServerPids(files, list)) signalOrphan(pid, signal);
     const deadline = performance.now() + timeout;
     while (performance.now() < deadline) {
       if ((await findServerPids(files, list)).length === 0) return;
@@ -40,7 +41,7 @@ export async function stopOrphanedServers(
   throw createStopError(found);
 }
 
-function sendSignal(pid: number, signal: NodeJS.Signals): void {
+function signalOrphan(pid: number, signal: NodeJS.Signals): void {
   try {
     process.kill(pid, signal);
   } catch (error) {
@@ -125,14 +126,5 @@ async function listPidFileProcess(files: BrokerFiles): Promise<ProcessEntry[]> {
 /** Returns the ID in the broker's PID file if another process has it. */
 function readLivePid(files: BrokerFiles): number | undefined {
   const pid = Number.parseInt(readIfExists(files.pid) ?? "", 10);
-  return pid > 0 && pid !== process.pid && isAlive(pid) ? pid : undefined;
-}
-
-function isAlive(pid: number): boolean {
-  try {
-    process.kill(pid, 0);
-    return true;
-  } catch {
-    return false;
-  }
+  return pid > 0 && pid !== process.pid && sendSignal(pid, 0) ? pid : undefined;
 }

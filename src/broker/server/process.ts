@@ -10,6 +10,7 @@ import { createMinimalEnvironment } from "./find_binary.ts";
 import type { BrokerFiles } from "./files.ts";
 import { recoverWorkingDirectory } from "../../runtime/working_directory.ts";
 import { getMemoryLimit } from "../../runtime/memory_limit.ts";
+import { sendSignal } from "../../runtime/process_tree.ts";
 
 const READY_POLL_INTERVAL_MS = 10;
 /** A slower start is reported, and reported again each time the elapsed time doubles. */
@@ -140,11 +141,7 @@ export class ServerProcess {
   #sendSignal(signal: NodeJS.Signals): void {
     const pid = this.child.pid;
     if (pid === undefined || !this.running) return;
-    try {
-      process.kill(process.platform === "win32" ? pid : -pid, signal);
-    } catch {
-      // The process has already exited.
-    }
+    sendSignal(process.platform === "win32" ? pid : -pid, signal);
   }
 }
 

@@ -3,7 +3,7 @@
  * reaches a server that is installed as a Windows service.
  */
 import * as v from "valibot";
-import { createAuthenticator } from "../../nats/credentials.ts";
+import { createFileAuthenticator } from "../../nats/credentials.ts";
 import { connectTransport, LOCAL_REQUEST_OPTIONS } from "../../nats/transport.ts";
 import type { InspectorTarget } from "./cluster_view.ts";
 import { disconnectOnExit } from "../../nats/disposal.ts";
@@ -14,14 +14,13 @@ const responseSchema = v.object({ error: v.optional(v.object({ description: v.st
 
 /** Resolves once the broker has applied its configuration file. Rejects if it is unreachable or rejects the file. */
 export async function requestReload({ url, systemCredentialsFile, tls }: InspectorTarget): Promise<void> {
-  const authenticator = createAuthenticator({ kind: "credentials", file: systemCredentialsFile }, []);
   const connection = await connectTransport({
     ...LOCAL_REQUEST_OPTIONS,
     name: "marmot reload",
     servers: url,
     timeout: TIMEOUT_MS,
     reconnect: false,
-    ...(authenticator === undefined ? {} : { authenticator }),
+    authenticator: createFileAuthenticator(systemCredentialsFile),
     ...(tls === undefined ? {} : { tls }),
   });
   await using _connection = disconnectOnExit(connection);

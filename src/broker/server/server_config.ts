@@ -5,6 +5,7 @@ import type { BrokerFiles } from "./files.ts";
 import { stripUserInfo } from "../../core/redaction.ts";
 import type { NatsTls } from "../../nats/options.ts";
 import type { BrokerCertificate, CertificateFiles } from "./certificate.ts";
+import type { HostPort } from "../../config/value_parsers.ts";
 
 const MAX_LOG_BYTES = 1024 * 1024;
 /** The current log file and its predecessor. */
@@ -35,10 +36,7 @@ const MAX_PAYLOAD_BYTES = 1024 * 1024;
 const CLUSTER_USER = "marmot";
 const LEAF_DOMAIN = "marmot";
 
-export interface HostPort {
-  readonly host: string;
-  readonly port: number;
-}
+export type { HostPort };
 
 export interface ClusterOptions {
   readonly name: string;

@@ -6,6 +6,7 @@ import { connect as connectTls } from "node:tls";
 import * as v from "valibot";
 import type { NatsTls } from "../../nats/credentials.ts";
 import { formatHostPort, type HostPort } from "./server_config.ts";
+import { unlessFailing } from "../../core/errors.ts";
 
 const MAX_RESPONSE_LENGTH = 65_536;
 const WEBSOCKET_KEY_BYTES = 16;
@@ -26,11 +27,11 @@ export type NatsServerInfo = v.InferOutput<typeof serverInfoSchema>;
  * @param tls for listeners that start with a TLS handshake, such as cluster ports
  */
 export async function readServerInfo(
-  { host, port }: HostPort,
+  address: HostPort,
   signal: AbortSignal,
   tls?: NatsTls,
 ): Promise<NatsServerInfo | undefined> {
-  const socket = tls === undefined ? connect({ host, port }) : connectSecurely({ host, port }, tls);
+  const socket = openSocket(address, tls);
   return parseServerInfo(await readResponse(socket, "", /\n/, signal));
 }
 
@@ -41,63 +42,54 @@ export async function readServerInfo(
  * @param tls undefined for ws://
  */
 export async function readWebSocketServerInfo(
-  { host, port }: HostPort,
+  address: HostPort,
   path: string,
   tls: NatsTls | undefined,
   signal: AbortSignal,
 ): Promise<NatsServerInfo | undefined> {
   const request = [
     `GET ${path.replace(/\/+$/, "")}/leafnode HTTP/1.1`,
-    `Host: ${formatHostPort({ host, port })}`,
+    `Host: ${formatHostPort(address)}`,
     "Upgrade: websocket",
     "Connection: Upgrade",
     `Sec-WebSocket-Key: ${randomBytes(WEBSOCKET_KEY_BYTES).toString("base64")}`,
     "Sec-WebSocket-Version: 13",
   ];
-  const socket = tls === undefined ? connect({ host, port }) : connectSecurely({ host, port }, tls);
+  const socket = openSocket(address, tls);
   return parseServerInfo(await readResponse(socket, `${request.join("\r\n")}\r\n\r\n`, INFO_PATTERN, signal));
 }
 
-function connectSecurely({ host, port }: HostPort, { caFile, certFile, keyFile }: NatsTls): Socket {
+function openSocket({ host, port }: HostPort, tls: NatsTls | undefined): Socket {
+  if (tls === undefined) return connect({ host, port });
   const read = (file: string | undefined) => file === undefined ? undefined : readFileSync(file);
-  const files = { ca: read(caFile), cert: read(certFile), key: read(keyFile) };
+  const files = { ca: read(tls.caFile), cert: read(tls.certFile), key: read(tls.keyFile) };
   return connectTls({ host, port, ...files, ...(isIP(host) === 0 ? { servername: host } : {}) });
 }
 
 function parseServerInfo(response: string): NatsServerInfo | undefined {
   const info = INFO_PATTERN.exec(response)?.[1];
-  try {
-    return info === undefined ? undefined : v.parse(serverInfoSchema, JSON.parse(info));
-  } catch {
-    return undefined;
-  }
+  return info === undefined ? undefined : unlessFailing(() => v.parse(serverInfoSchema, JSON.parse(info)));
 }
 
 /**
  * Sends `request` and collects the response until it matches `endPattern`, the socket closes or `signal` is aborted.
  */
 function readResponse(socket: Socket, request: string, endPattern: RegExp, signal: AbortSignal): Promise<string> {
-  return new Promise((resolve, reject) => {
-    let response = "";
-    const end = () => {
-      signal.removeEventListener("abort", onAbort);
-      socket.destroy();
-      resolve(response);
-    };
-    const fail = (error: Error) => {
-      signal.removeEventListener("abort", onAbort);
-      socket.destroy();
-      reject(error);
-    };
-    const onAbort = () => response === "" ? fail(new Error("timeout")) : end();
-    signal.addEventListener("abort", onAbort, { once: true });
-    if (signal.aborted) onAbort();
-    socket.on("data", (data) => {
-      response += String(data);
-      if (endPattern.test(response) || response.length > MAX_RESPONSE_LENGTH) end();
-    });
-    socket.on("error", fail);
-    socket.once("close", end);
-    if (request !== "") socket.write(request);
+  const { promise, resolve, reject } = Promise.withResolvers<string>();
+  let response = "";
+  const end = () => resolve(response);
+  const onAbort = () => response === "" ? reject(new Error("timeout")) : end();
+  signal.addEventListener("abort", onAbort, { once: true });
+  if (signal.aborted) onAbort();
+  socket.on("data", (data) => {
+    response += String(data);
+    if (endPattern.test(response) || response.length > MAX_RESPONSE_LENGTH) end();
+  });
+  socket.on("error", reject);
+  socket.once("close", end);
+  if (request !== "") socket.write(request);
+  return promise.finally(() => {
+    signal.removeEventListener("abort", onAbort);
+    socket.destroy();
   });
 }

@@ -39,7 +39,6 @@ import {
   loadOrCreatePublicKey,
   readBrokerState,
   writeBrokerState,
-  writeConfiguration,
 } from "./files.ts";
 import { discoverHub } from "./leaf_node.ts";
 import { stopOrphanedServers } from "./orphan_processes.ts";
@@ -51,6 +50,7 @@ import { readMemberKeys } from "./authorized_keys.ts";
 import { requestReload } from "./reload_request.ts";
 import { timeUntilTick } from "../../core/ticks.ts";
 import { isStorageFormatSupported } from "./storage_format.ts";
+import { writeFileAtomic } from "../../runtime/atomic_file.ts";
 
 export const DEFAULT_LISTEN: HostPort = { host: "127.0.0.1", port: 4222 };
 /** Another process can take a free port before the server binds it, so the start is retried. */
@@ -314,7 +314,7 @@ class SupervisedServer implements EmbeddedServer {
 
   #configure(): void {
     const config = { ...this.startPlan.configuration, users: this.#listUsers(), listen: this.#listen };
-    writeConfiguration(this.files, renderConfiguration(this.files, config));
+    writeFileAtomic(this.files.configuration, renderConfiguration(this.files, config));
   }
 
   async reload(): Promise<void> {

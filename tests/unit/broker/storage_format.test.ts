@@ -7,16 +7,16 @@ import {
   getBrokerFiles,
   readBrokerState,
   writeBrokerState,
-  writeConfiguration,
 } from "../../../src/broker/server/files.ts";
 import { NATS_SERVER_VERSION } from "../../../src/broker/server/find_binary.ts";
 import { tempFolder } from "../../harness/tmp.ts";
+import { writeFileAtomic } from "../../../src/runtime/atomic_file.ts";
 
 test("a takeover accepts the store of the pinned nats-server and rejects an untested version", async () => {
   await using folder = await tempFolder();
   const files = getBrokerFiles(folder.path);
   await createBrokerDirectories(folder.path, files);
-  writeConfiguration(files, "");
+  writeFileAtomic(files.configuration, "");
   const takeOver = async (serverVersion: string) => {
     writeBrokerState(files, { serverName: "a", mode: "cluster", serverVersion });
     await (await planTakeover(folder.path, undefined))!.execute();
