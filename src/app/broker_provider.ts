@@ -13,7 +13,6 @@ import { BrokerUnreachableError, ClusterNotFormedError, EXIT, MarmotError } from
 import { quoteShellWord } from "../core/format.ts";
 import type { NodePlace } from "../state/data_directory.ts";
 import { type BrokerOptions, connectBroker, type NatsBroker } from "../nats/jetstream_broker.ts";
-import type { NatsAuth } from "../nats/credentials.ts";
 import { classifyConnectError, isCertificateUntrusted } from "../nats/errors.ts";
 import { findReachableGateways, requireValidClock } from "../broker/gateway/client.ts";
 import { BROKERS_KEY, ClusterPlanStore, readTopology, withdrawCandidate } from "../broker/server/cluster_topology.ts";
@@ -28,7 +27,7 @@ import { findGatewaysIfStale } from "../broker/autocluster/seed_rejoin.ts";
 import { createDirectoryError } from "../broker/server/error_messages.ts";
 import { createBrokerDirectories, getBrokerFiles, loadOrCreatePublicKey } from "../broker/server/files.ts";
 import { GATEWAY_URL_PREFIX, parseNatsAddress } from "../nats/address.ts";
-import type { GatewayAccess } from "../nats/options.ts";
+import type { GatewayAccess, NatsAuth } from "../nats/options.ts";
 import { readMemberFile, writeMemberFile } from "../state/membership_file.ts";
 import { omitOwnGateway, saveGateways } from "./known_gateways.ts";
 import { EmbeddedBroker, type EmbeddedBrokerOptions } from "./embedded_broker.ts";

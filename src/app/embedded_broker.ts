@@ -7,7 +7,7 @@ import {
   prepareRejoin,
   staleDirectoryError,
 } from "../broker/autocluster/seed_rejoin.ts";
-import { AddressExchange, type AddressExchangeOptions } from "../broker/gateway/address_exchange.ts";
+import { AddressExchange, type BrokerIdentity } from "../broker/gateway/address_exchange.ts";
 import { createGatewayCertificates } from "../broker/gateway/certificate_authority.ts";
 import { DEFAULT_GATEWAY_PORT } from "../broker/gateway/protocol.ts";
 import { Gateway, type GatewayBackend } from "../broker/gateway/server.ts";
@@ -42,7 +42,7 @@ interface RunningServer {
   stop(): Promise<void>;
 }
 
-export interface EmbeddedBrokerOptions extends Pick<AddressExchangeOptions, "folder" | "key" | "keyFile"> {
+export interface EmbeddedBrokerOptions extends BrokerIdentity {
   /** The host name and database path, for display. */
   readonly name: string;
   readonly isSeed: boolean;

@@ -2,7 +2,7 @@
 import { quoteShellWord } from "../core/format.ts";
 import { join, parse } from "node:path";
 import * as v from "valibot";
-import { type Config, type ConfigOption, OPTIONS } from "../config/options.ts";
+import { type ConfigOption, OPTIONS } from "../config/options.ts";
 import type { EffectiveConfig } from "../config/effective.ts";
 import { toDisplayValue } from "../config/print.ts";
 import { EXIT, MarmotError, unlessFailing } from "../core/errors.ts";
@@ -35,9 +35,11 @@ export function buildJoinInfo(
   { config, origins }: EffectiveConfig,
   embedded?: { readonly url: string; readonly credentialsFile: string; readonly caFile?: string | undefined },
 ): JoinInfo {
+  // The embedded broker's TLS settings replace the node's own client settings, which are for its leaf node hub.
+  const tls = { natsCa: embedded?.caFile, natsCert: undefined, natsKey: undefined };
   const values = embedded === undefined
     ? config
-    : { ...config, natsUrl: [embedded.url], natsCredentials: embedded.credentialsFile, ...buildEmbeddedTls(embedded) };
+    : { ...config, natsUrl: [embedded.url], natsCredentials: embedded.credentialsFile, ...tls };
   const secrets = OPTIONS.filter(({ key, secret }) => secret && origins.has(key));
   return {
     flags: OPTIONS.filter(({ shared }) => shared).flatMap((option) => formatOptionFlags(option, values[option.key])),
@@ -46,16 +48,6 @@ export function buildJoinInfo(
     advertise: config.advertiseAddr,
     isOwn: embedded !== undefined,
   };
-}
-
-/**
- * Returns the embedded broker's TLS settings. They replace the node's own client settings, which are for its leaf node
- * hub.
- */
-function buildEmbeddedTls(
-  { caFile }: { readonly caFile?: string | undefined },
-): Pick<Config, "natsCa" | "natsCert" | "natsKey"> {
-  return { natsCa: caFile, natsCert: undefined, natsKey: undefined };
 }
 
 /** Converts an option's value to command-line flags. A default value produces no flags. */

@@ -8,7 +8,7 @@ import { parseHostPort } from "../config/value_parsers.ts";
 import { errorCode, errorMessage, EXIT, MarmotError } from "../core/errors.ts";
 import { isLoopback } from "../http/auth.ts";
 import type { HttpOptions } from "../http/server.ts";
-import type { NatsAuth } from "../nats/credentials.ts";
+import type { NatsAuth } from "../nats/options.ts";
 import type { Store } from "../core/store_interface.ts";
 import { readOptionFile } from "../runtime/files.ts";
 import { loadBackup } from "./parts.ts";
@@ -33,15 +33,9 @@ export interface LoadedConfig extends EffectiveConfig {
  */
 export async function readConfig(flags: Flags, { variables, directory }: ProcessEnvironment): Promise<LoadedConfig> {
   const path = typeof flags.config === "string" ? flags.config : variables.MARMOT_CONFIG;
-  if (path === undefined || path === "") {
-    const effective = loadConfig({ flags, variables, directory });
-    return { ...effective, warnings: await collectSecurityWarnings(effective, directory) };
-  }
-  const text = readText(
-    resolve(directory, path),
-    typeof flags.config === "string" ? "--config" : "MARMOT_CONFIG",
-  );
-  const effective = loadConfig({ flags, variables, directory, file: { path, text } });
+  const name = typeof flags.config === "string" ? "--config" : "MARMOT_CONFIG";
+  const file = path ? { path, text: readText(resolve(directory, path), name) } : undefined;
+  const effective = loadConfig({ flags, variables, directory, file });
   return { ...effective, warnings: await collectSecurityWarnings(effective, directory) };
 }
 

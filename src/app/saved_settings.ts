@@ -177,14 +177,10 @@ export function readNodeSecret(dbPath: string | undefined, key: OptionKey): stri
   return typeof value === "string" ? value : undefined;
 }
 
-function resolveSettingsPath(dbPath: string): string {
-  return join(resolveDatabasePaths(readSite(dbPath).main).folder, SETTINGS_FILE);
-}
-
 /** The database itself may be missing, as it is before a restore. */
 function readSettings(dbPath: string | undefined): SavedSettings {
   if (dbPath === undefined || !existsSync(dirname(dbPath))) return {};
-  const path = resolveSettingsPath(dbPath);
+  const path = join(resolveDatabasePaths(readSite(dbPath).main).folder, SETTINGS_FILE);
   try {
     return v.parse(settingsSchema, JSON.parse(readIfExists(path) ?? "{}"));
   } catch (cause) {

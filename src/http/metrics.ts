@@ -185,7 +185,7 @@ function addChangeMetrics(
     "table",
   );
   const since = (table: string) =>
-    problems.find(({ subject, name }) => subject === "table" && isSameTable(name, table))?.since;
+    problems.find(({ subject, name }) => subject === "table" && name?.toLowerCase() === table.toLowerCase())?.since;
   metrics.gauge(
     "parked_seconds",
     "Time for which the table has had parked changes.",
@@ -258,10 +258,6 @@ function addClusterMetrics(metrics: Metrics, { nodes, snapshots, storeUp }: Clus
   const last = snapshots.at(-1);
   const help = "Time of the newest snapshot in the store, or 0 if none is known.";
   metrics.gauge("last_snapshot_timestamp_seconds", help, last === undefined ? 0 : Date.parse(last.time) / 1_000);
-}
-
-function isSameTable(name: string | null, table: string): boolean {
-  return name?.toLowerCase() === table.toLowerCase();
 }
 
 function secondsSince(time: string | undefined): number {

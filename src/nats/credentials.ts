@@ -3,6 +3,7 @@ import {
   type Authenticator,
   credsAuthenticator,
   nkeyAuthenticator,
+  nkeys,
   tokenAuthenticator,
   usernamePasswordAuthenticator,
 } from "@nats-io/transport-node";
@@ -10,8 +11,6 @@ import { errorCode, errorMessage, EXIT, MarmotError } from "../core/errors.ts";
 import type { NatsAddress } from "./address.ts";
 import type { NatsAuth, NatsTls } from "./options.ts";
 import { readOptionFile } from "../runtime/files.ts";
-
-export type { NatsAuth, NatsTls } from "./options.ts";
 
 const NKEY_SEED = /^SU[A-Z2-7]{56}$/;
 const CREDS_MARK = "BEGIN NATS USER JWT";
@@ -64,7 +63,12 @@ function extractAuth(addresses: readonly NatsAddress[]): NatsAuth | undefined {
 }
 
 function parseCredentials(file: string, content: string): Authenticator {
-  if (content.includes(CREDS_MARK)) return validateAuthenticator(file, credsAuthenticator(encoder.encode(content)));
+  if (content.includes(CREDS_MARK)) {
+    const authenticator = credsAuthenticator(encoder.encode(content));
+    // nats.js does not parse a .creds file until the server requests it.
+    requireIntact(file, () => authenticator("check"));
+    return authenticator;
+  }
   const seed = content.split(/\r?\n/).map((line) => line.trim()).find((line) => NKEY_SEED.test(line));
   if (seed === undefined) {
     throw new MarmotError(
@@ -73,20 +77,20 @@ function parseCredentials(file: string, content: string): Authenticator {
       EXIT.usage,
     );
   }
-  return validateAuthenticator(file, nkeyAuthenticator(encoder.encode(seed)));
+  const bytes = encoder.encode(seed);
+  requireIntact(file, () => nkeys.fromSeed(bytes));
+  return nkeyAuthenticator(bytes);
 }
 
-/** Calls the authenticator once, because nats.js does not parse credentials until the server requests them. */
-function validateAuthenticator(file: string, authenticator: Authenticator): Authenticator {
+function requireIntact(file: string, parse: () => unknown): void {
   try {
-    authenticator("check");
+    parse();
   } catch {
     throw new MarmotError(
       `Cannot use the credentials file ${file}: it is corrupt or truncated. Copy it again from its source.`,
       EXIT.usage,
     );
   }
-  return authenticator;
 }
 
 /**

@@ -219,13 +219,13 @@ function harmfulDifferences(config: StreamConfig, plan: StreamPlan): Difference[
   requireSetting("no_ack", String(config.no_ack ?? false), "false", { no_ack: false });
   // Smaller limits are acceptable down to MIN_MESSAGE_BYTES, because messages are split to fit.
   if (computeMaxMessageBytes({ ...config, max_bytes: UNLIMITED }) < MIN_MESSAGE_BYTES) {
-    requireSetting("max_msg_size", formatByteLimit(config.max_msg_size), formatByteLimit(UNLIMITED), {
+    requireSetting("max_msg_size", formatLimit(config.max_msg_size, "bytes"), "unlimited", {
       max_msg_size: UNLIMITED,
     });
   }
   if (computeMaxMessageBytes({ ...config, max_msg_size: UNLIMITED }) < MIN_MESSAGE_BYTES) {
-    const minimum = `${formatByteLimit(MIN_MESSAGE_BYTES * MIN_MESSAGES_PER_STREAM)} or more`;
-    requireSetting("max_bytes", formatByteLimit(config.max_bytes), minimum, { max_bytes: plan.retentionBytes });
+    const minimum = `${formatLimit(MIN_MESSAGE_BYTES * MIN_MESSAGES_PER_STREAM, "bytes")} or more`;
+    requireSetting("max_bytes", formatLimit(config.max_bytes, "bytes"), minimum, { max_bytes: plan.retentionBytes });
   }
   requireSetting("sealed", String(config.sealed ?? false), "false", undefined);
   requireSetting("mirror", config.mirror?.name ?? "none", "none", undefined);
@@ -240,32 +240,24 @@ function retentionDifferences(config: StreamConfig, plan: StreamPlan): Differenc
     if (found !== wanted) differences.push({ setting, found, wanted, harmful: false, change });
   };
   const maxAge = nanos(plan.retentionAgeMs);
-  compare("max_age", formatAgeLimit(config.max_age), formatAgeLimit(maxAge), {
+  compare("max_age", formatLimit(config.max_age / NANOS_PER_SECOND, "s"), formatLimit(maxAge / NANOS_PER_SECOND, "s"), {
     max_age: maxAge,
     // JetStream rejects a duplicate window longer than max_age. Marmot does not depend on the window.
     duplicate_window: maxAge > 0 ? Math.min(config.duplicate_window, maxAge) : config.duplicate_window,
   });
   if (!plan.hasDefaultSize || !isLimitedByDisk(config)) {
-    compare("max_bytes", formatByteLimit(config.max_bytes), formatByteLimit(plan.retentionBytes), {
+    compare("max_bytes", formatLimit(config.max_bytes, "bytes"), formatLimit(plan.retentionBytes, "bytes"), {
       max_bytes: plan.retentionBytes,
     });
   }
-  compare("max_msgs", formatMessageLimit(config.max_msgs), formatMessageLimit(UNLIMITED), { max_msgs: UNLIMITED });
-  compare("max_msgs_per_subject", formatMessageLimit(config.max_msgs_per_subject), formatMessageLimit(UNLIMITED), {
+  compare("max_msgs", formatLimit(config.max_msgs, "messages"), "unlimited", { max_msgs: UNLIMITED });
+  compare("max_msgs_per_subject", formatLimit(config.max_msgs_per_subject, "messages"), "unlimited", {
     max_msgs_per_subject: UNLIMITED,
   });
   compare("replicas", String(config.num_replicas), String(plan.replicas), { num_replicas: plan.replicas });
   return differences;
 }
 
-function formatAgeLimit(ns: number): string {
-  return ns > 0 ? `${ns / NANOS_PER_SECOND} s` : "unlimited";
-}
-
-function formatByteLimit(count: number): string {
-  return count > 0 ? `${count} bytes` : "unlimited";
-}
-
-function formatMessageLimit(count: number | undefined): string {
-  return count !== undefined && count > 0 ? `${count} messages` : "unlimited";
+function formatLimit(count: number | undefined, unit: "s" | "bytes" | "messages"): string {
+  return count !== undefined && count > 0 ? `${count} ${unit}` : "unlimited";
 }

@@ -12,7 +12,7 @@ import { createBrokerDirectories, getBrokerFiles, readBrokerState, writeBrokerSt
 import { stopOrphanedServers } from "../server/orphan_processes.ts";
 import { ClusterInspector, hasQuorum } from "../server/cluster_view.ts";
 import { probePort } from "../server/ports.ts";
-import { type EmbeddedServer, startServer } from "../server/supervisor.ts";
+import { type EmbeddedServer, type ServerOptions, startServer } from "../server/supervisor.ts";
 import { type RouteProxy, startRouteProxy } from "./route_proxy.ts";
 import {
   type BrokerCandidate,
@@ -29,9 +29,7 @@ import { isStorageFormatSupported } from "../server/storage_format.ts";
 const CLUSTER_NAME = "marmot";
 const POLL_INTERVAL_MS = 200;
 
-export interface ClusterBrokerOptions {
-  /** The absolute path of the data directory, `<database>-marmot`. */
-  readonly folder: string;
+export interface ClusterBrokerOptions extends Pick<ServerOptions, "folder" | "program" | "signal"> {
   /** This node's public nkey. */
   readonly key: string;
   readonly plan: ClusterPlan;
@@ -39,14 +37,10 @@ export interface ClusterBrokerOptions {
   readonly listen?: HostPort | undefined;
   /** Replaces that default with this port, or with a free one if it is in use. */
   readonly previousPort?: number | undefined;
-  /** The path of the nats-server binary (--nats-server). */
-  readonly program?: string | undefined;
   /** Returns the public nkeys to accept. Called at each start and reload. */
   readonly users: () => readonly string[];
   /** Returns the addresses at which to try a member's gateway. Defaults to those in the plan. */
   readonly locate?: (member: BrokerCandidate) => readonly string[];
-  /** Cancels the start. */
-  readonly signal?: AbortSignal;
 }
 
 export class ClusterBroker {

@@ -26,7 +26,7 @@ import {
   withdrawCandidate,
 } from "../server/cluster_topology.ts";
 import { ClusterInspector } from "../server/cluster_view.ts";
-import type { EmbeddedServer } from "../server/supervisor.ts";
+import type { EmbeddedServer, ServerOptions } from "../server/supervisor.ts";
 import { BrokerSelector } from "./broker_selector.ts";
 import { findReachableAddresses, queryOtherMembers } from "./candidates.ts";
 import type { LocalBroker } from "./local_broker.ts";
@@ -38,6 +38,7 @@ import { ACCESS_KEY } from "../gateway/access_registry.ts";
 import { omitDeparted } from "../gateway/departed_keys.ts";
 import { BrokerHandOver } from "./hand_over.ts";
 import { StoreDivergence } from "./store_divergence.ts";
+import type { BrokerIdentity } from "../gateway/address_exchange.ts";
 
 /** Polling covers lost change notifications. */
 const POLL_INTERVAL_MS = 5_000;
@@ -48,18 +49,11 @@ const REMOVAL_CHECK_INTERVAL_MS = 10_000;
 /** How long a switch of brokers tries only its target. */
 const SWITCH_TIMEOUT_MS = 5_000;
 
-export interface BrokerPeerOptions {
-  /** The absolute path of the data directory, `<database>-marmot`. */
-  readonly folder: string;
-  /** This node's public nkey, and the file that contains its seed. */
-  readonly key: string;
-  readonly keyFile: string;
+export interface BrokerPeerOptions extends BrokerIdentity, Pick<ServerOptions, "program"> {
   /** Whether this node is willing to run a broker. */
   readonly isCandidate: boolean;
   /** How long a broker may be offline before it is replaced. */
   readonly replaceAfterMs: number;
-  /** The path of the nats-server binary (--nats-server). */
-  readonly program?: string | undefined;
   /** Reads the topology through other gateways. Rejects if none of them responds. */
   fetchTopology(addresses: readonly string[]): Promise<BrokerTopology | undefined>;
   /** Returns the gateway addresses in an invited node's membership, nearest first. */

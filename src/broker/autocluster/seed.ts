@@ -15,7 +15,7 @@ import { ClusterInspector } from "../server/cluster_view.ts";
 import { getBrokerFiles } from "../server/files.ts";
 import { stopOrphanedServers } from "../server/orphan_processes.ts";
 import { findStablePort } from "../server/ports.ts";
-import { type EmbeddedServer, startServer } from "../server/supervisor.ts";
+import { type EmbeddedServer, type ServerOptions, startServer } from "../server/supervisor.ts";
 import { ClusterBroker } from "./clustered_server.ts";
 import { findClusterToRejoin, prepareRejoin } from "./seed_rejoin.ts";
 import { enforceReplicaCounts } from "./replica_count.ts";
@@ -64,11 +64,7 @@ const REJOIN_CHECK_INTERVAL_MS = 30_000;
 const ID_BYTES = 8;
 const SECRET_BYTES = 24;
 
-export interface ClusterSeedOptions {
-  /** The absolute path of the data directory, `<database>-marmot`. */
-  readonly folder: string;
-  /** The path of the nats-server binary (--nats-server). */
-  readonly program?: string | undefined;
+export interface ClusterSeedOptions extends Pick<ServerOptions, "folder" | "program"> {
   readonly signal: AbortSignal;
 }
 

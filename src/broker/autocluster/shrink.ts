@@ -19,6 +19,7 @@ import { buildPauseUpdate, buildResumeUpdate } from "../../nats/stream_pause.ts"
 import { resumeStream } from "./replica_count.ts";
 import { type JetStreamSession, openJetStreamSession, persistReplicas } from "./migrate_streams.ts";
 import { stepDown } from "../server/cluster_monitor.ts";
+import type { BrokerIdentity } from "../gateway/address_exchange.ts";
 
 const POLL_INTERVAL_MS = 250;
 const APPLY_POLL_INTERVAL_MS = 20;
@@ -35,13 +36,7 @@ interface ShrinkContext extends JetStreamSession {
   readonly signal: AbortSignal;
 }
 
-export interface ShrinkOptions {
-  /** The absolute path of the data directory, `<database>-marmot`. */
-  readonly folder: string;
-  /** This node's public nkey. */
-  readonly key: string;
-  /** The file that contains the seed of that key. */
-  readonly keyFile: string;
+export interface ShrinkOptions extends BrokerIdentity {
   readonly server: EmbeddedServer;
   readonly registry: Registry;
   readonly signal: AbortSignal;

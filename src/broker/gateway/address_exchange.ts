@@ -40,12 +40,15 @@ export interface StoredMembership {
   readonly addresses: readonly string[];
 }
 
-export interface AddressExchangeOptions {
+export interface BrokerIdentity {
   /** The absolute path of the data directory, `<database>-marmot`. */
   readonly folder: string;
   /** This node's public nkey, and the file that contains its seed. */
   readonly key: string;
   readonly keyFile: string;
+}
+
+export interface AddressExchangeOptions extends BrokerIdentity {
   /** Returns the current addresses of this node's gateway, or none if it is closed. */
   listOwnAddresses(): readonly string[];
   /** The seed has none. */

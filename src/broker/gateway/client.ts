@@ -196,14 +196,12 @@ export async function fetchClusterReport(
     undefined
   );
   const isReachable = response !== undefined;
-  if (!isReachable || !("refusal" in response)) {
-    return { isReachable, sharedClusterId: undefined, takenOverClusterIds: [], rejoinState: undefined };
-  }
+  const report = isReachable && "refusal" in response ? response : undefined;
   return {
     isReachable,
-    sharedClusterId: response.cluster,
-    takenOverClusterIds: response.over ?? [],
-    rejoinState: response.part,
+    sharedClusterId: report?.cluster,
+    takenOverClusterIds: report?.over ?? [],
+    rejoinState: report?.part,
   };
 }
 

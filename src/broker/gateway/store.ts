@@ -129,14 +129,14 @@ export class GatewayStore {
   createInvitation(uses: number, expires: number): string {
     const secret = randomBytes(SECRET_BYTES).toString("base64url");
     const voucherKey = deriveVoucherKey({ secret, authority: this.settings()?.authority ?? "" });
-    this.write(getInvitationRecordName(secret), { uses, expires, used: [], voucherKey });
+    this.write(`invitations/${computeInvitationId(secret)}`, { uses, expires, used: [], voucherKey });
     return secret;
   }
 
   /** Admits a node with an invitation that only this gateway accepts, or returns the reason for rejecting it. */
   admit(secret: string, key: string, name: string, now: Date): Rejection | undefined {
-    const invitation = this.read(invitationSchema, getInvitationRecordName(secret));
     const id = computeInvitationId(secret);
+    const invitation = this.read(invitationSchema, `invitations/${id}`);
     const rejection = findRejection(invitation && { id, ...invitation }, key, this.revocations(), now);
     if (rejection !== undefined) return rejection;
     const { uses, used } = invitation!;
@@ -244,11 +244,7 @@ export class GatewayStore {
   }
 }
 
-/** Returns an invitation's record name. Only the digest of the secret is stored. */
-function getInvitationRecordName(secret: string): string {
-  return `invitations/${computeInvitationId(secret)}`;
-}
-
+/** Only this digest of an invitation's secret is stored. */
 export function computeInvitationId(secret: string): string {
   return createHash("sha256").update(secret).digest("hex");
 }

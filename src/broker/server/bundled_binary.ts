@@ -25,9 +25,7 @@ const DIGEST_PREFIX_LENGTH = 12;
 
 const manifestSchema = v.object({ version: v.string(), sha256: v.string() });
 
-export interface BundledBinary {
-  /** The release, such as "2.14.5". */
-  readonly version: string;
+export interface BundledBinary extends Pick<NatsServerBinary, "version"> {
   /** The hex digest of the binary. */
   readonly sha256: string;
   bytes(): Promise<Uint8Array>;

@@ -3,7 +3,7 @@ import { createPrivateKey, createPublicKey } from "node:crypto";
 import { isIP } from "node:net";
 import type { X509Certificate } from "@peculiar/x509";
 import { sleepUnlessAborted } from "../../core/async.ts";
-import { errorMessage, EXIT, MarmotError } from "../../core/errors.ts";
+import { errorMessage, EXIT, MarmotError, unlessFailing } from "../../core/errors.ts";
 import type { Log } from "../../core/runtime_interface.ts";
 import { readPem } from "../../nats/credentials.ts";
 import type { NatsTls } from "../../nats/options.ts";
@@ -160,11 +160,9 @@ async function loadX509(): Promise<typeof import("@peculiar/x509")> {
 async function readCertificates(file: string, flag: string): Promise<X509Certificate[]> {
   const { X509Certificate } = await loadX509();
   const found = readPem(file, flag, "CERTIFICATE").match(CERTIFICATE_PATTERN) ?? [];
-  try {
-    if (found.length > 0) return found.map((pem) => new X509Certificate(pem));
-  } catch {
-    // A malformed certificate is reported below, like a truncated one.
-  }
+  // A malformed certificate is reported like a truncated one.
+  const certificates = unlessFailing(() => found.map((pem) => new X509Certificate(pem))) ?? [];
+  if (certificates.length > 0) return certificates;
   throw invalidFileError(file, "it contains a malformed certificate", `Specify a different file with ${flag}`);
 }
 

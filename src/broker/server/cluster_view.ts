@@ -354,17 +354,8 @@ export class ClusterInspector {
     const connection = await this.#connect();
     const maxMessages = 1 + countPeers(await this.#requestOne("ROUTEZ", routesSchema, {}));
     const options = { strategy: "count", maxMessages, maxWait: REQUEST_TIMEOUT_MS } as const;
-    const responses: v.InferOutput<S>[] = [];
-    for await (
-      const message of await connection.requestMany(
-        `${BROADCAST_SUBJECT}.${endpoint}`,
-        JSON.stringify(request),
-        options,
-      )
-    ) {
-      responses.push(v.parse(schema, message.json()));
-    }
-    return responses;
+    const messages = await connection.requestMany(`${BROADCAST_SUBJECT}.${endpoint}`, JSON.stringify(request), options);
+    return await Array.fromAsync(messages, (message) => v.parse(schema, message.json()));
   }
 
   async close(): Promise<void> {

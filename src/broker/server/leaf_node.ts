@@ -2,11 +2,12 @@
 import { resolve } from "node:path";
 import { EXIT, MarmotError } from "../../core/errors.ts";
 import { stripUserInfo } from "../../core/redaction.ts";
-import { checkTls, type NatsTls, readText } from "../../nats/credentials.ts";
+import { checkTls, readText } from "../../nats/credentials.ts";
 import { classifyConnectError, type ConnectFailure } from "../../nats/errors.ts";
 import type { HostPort, Hub, LeafLogin, LeafOptions } from "./server_config.ts";
 import { type NatsServerInfo, readServerInfo, readWebSocketServerInfo } from "./server_info.ts";
 import { type BrokerState, NKEY_SEED_PATTERN } from "./files.ts";
+import type { NatsTls } from "../../nats/options.ts";
 
 const DEFAULT_LEAF_PORT = 7422;
 const WEBSOCKET_PORTS: Readonly<Record<string, number>> = { ws: 80, wss: 443 };

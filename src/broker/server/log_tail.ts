@@ -20,13 +20,9 @@ export class ServerLogTail {
   #position: number;
   #partialLine = "";
 
-  private constructor(private readonly file: string, position: number) {
-    this.#position = position;
-  }
-
   /** Creates a reader that skips the file's current contents. */
-  static atEnd(file: string): ServerLogTail {
-    return new ServerLogTail(file, readFileSize(file));
+  constructor(private readonly file: string) {
+    this.#position = readFileSize(file);
   }
 
   /** Returns the complete lines written since the previous call. */

@@ -103,12 +103,8 @@ async function listLinuxProcesses(): Promise<ProcessEntry[]> {
 async function listProcessesWithPs(): Promise<ProcessEntry[]> {
   recoverWorkingDirectory();
   const { stdout } = await execFileAsync("ps", ["-axww", "-o", "pid=,command="], { maxBuffer: 64 * 1024 * 1024 });
-  return parseProcessList(stdout);
-}
-
-/** Parses lines that consist of a PID and a command. */
-function parseProcessList(text: string): ProcessEntry[] {
-  return text.split("\n").map((line) => {
+  // Each line consists of a PID and a command.
+  return stdout.split("\n").map((line) => {
     const [, pid = "0", command = ""] = /^\s*(\d+)\s+(.*?) *$/.exec(line) ?? [];
     return { pid: Number(pid), command };
   });

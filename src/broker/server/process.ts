@@ -41,18 +41,14 @@ code=$?
 kill "$guard" 2>/dev/null
 exit "$code"`;
 
-export interface ServerExit {
-  /** A description such as "exit code 1" or "signal SIGKILL". */
-  readonly how: string;
-}
-
 export class ServerProcess {
   /** The end of the server's standard error, which contains panics and configuration errors. */
   output = "";
-  readonly exited: Promise<ServerExit>;
+  /** Resolves with a description such as "exit code 1" or "signal SIGKILL". */
+  readonly exited: Promise<string>;
   /** Aborted when the process exits, so that callers can cancel other waits. */
   readonly exitSignal: AbortSignal;
-  #exit: ServerExit | undefined;
+  #exit: string | undefined;
 
   private constructor(private readonly child: ChildProcess, private readonly isGuarded: boolean) {
     child.stdin?.on("error", () => {/* The process has exited, which `exited` reports. */});
@@ -68,7 +64,7 @@ export class ServerProcess {
     this.exited = new Promise((resolve) => {
       const onExit = (how: string) => {
         process.off("exit", kill);
-        this.#exit ??= { how };
+        this.#exit ??= how;
         const exit = this.#exit;
         void Promise.race([closed, sleep(OUTPUT_TIMEOUT_MS)]).then(() => {
           resolve(exit);
@@ -124,7 +120,7 @@ export class ServerProcess {
       nextReportMs = 2 * elapsedMs;
       onSlowStart(elapsedMs);
     }
-    throw new Error(`the process exited with ${(await this.exited).how}`);
+    throw new Error(`the process exited with ${await this.exited}`);
   }
 
   /** Stops the server, and kills it if it does not exit in time. */

@@ -4,7 +4,7 @@ import { readFileSync } from "node:fs";
 import { connect, isIP, type Socket } from "node:net";
 import { connect as connectTls } from "node:tls";
 import * as v from "valibot";
-import type { NatsTls } from "../../nats/credentials.ts";
+import type { NatsTls } from "../../nats/options.ts";
 import { formatHostPort, type HostPort } from "./server_config.ts";
 import { unlessFailing } from "../../core/errors.ts";
 

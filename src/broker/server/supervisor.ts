@@ -287,7 +287,7 @@ class SupervisedServer implements EmbeddedServer {
     await removeRunFiles(this.files);
     const users = this.#listUsers().join();
     this.#configure();
-    const tail = ServerLogTail.atEnd(this.files.log);
+    const tail = new ServerLogTail(this.files.log);
     const child = ServerProcess.start(this.binary.path, this.files);
     const lines: ServerLogLine[] = [];
     this.#process = child;
@@ -403,7 +403,7 @@ class SupervisedServer implements EmbeddedServer {
       }
       lines.splice(0, lines.length, ...[...lines, ...newLines].slice(-MAX_RECENT_LINES));
       if (!run.running) {
-        return { kind: "ended", how: (await run.exited).how, reason: findExitReason(lines, run.output) };
+        return { kind: "ended", how: await run.exited, reason: findExitReason(lines, run.output) };
       }
     }
   }

@@ -78,10 +78,7 @@ type NodeWithSnapshot = ListedNode & { readonly snapshot?: string; readonly snap
 
 function formatNodeTable(nodes: readonly NodeWithSnapshot[]): string {
   if (nodes.length === 0) return "No node has joined the cluster yet.";
-  const commonSchema =
-    nodes.map(({ schema }) => schema).toSorted((a, b) =>
-      countNodesWithSchema(nodes, b) - countNodesWithSchema(nodes, a)
-    )[0];
+  const commonSchema = findCommonSchema(nodes);
   const rows = nodes.map((
     { id, name, version, state, time, behind: { messages, seconds }, pending, schema, snapshot, stops },
   ) => [
@@ -122,6 +119,8 @@ function formatBrokerTable(brokers: readonly ListedBroker[], nodes: readonly Lis
   return alignColumns([["broker", "node", "state", "leads", "streams", "replicas"], ...rows]).join("\n");
 }
 
-function countNodesWithSchema(nodes: readonly ListedNode[], schema: string): number {
-  return nodes.filter((node) => node.schema === schema).length;
+/** Returns the schema that most nodes have. */
+export function findCommonSchema(nodes: readonly ListedNode[]): string | undefined {
+  const count = (schema: string) => nodes.filter((node) => node.schema === schema).length;
+  return nodes.map(({ schema }) => schema).toSorted((a, b) => count(b) - count(a))[0];
 }

@@ -13,7 +13,7 @@ import { readOrigins } from "../../sqlite/metadata/cursors.ts";
 import { withBroker } from "./connect.ts";
 import type { CommandContext } from "./context.ts";
 import type { Report } from "./output.ts";
-import { formatState } from "./nodes.ts";
+import { findCommonSchema, formatState } from "./nodes.ts";
 
 const MODE_DESCRIPTIONS: Readonly<Record<SchemaMode, string>> = {
   replicated: "replicated: a schema change on one node is applied on all nodes",
@@ -120,17 +120,11 @@ function describeReplicatedState({ agreed }: ClusterSchema, node: ListedNode): s
   return states.length === 0 ? "equal" : states.join("; ");
 }
 
-/** In local mode there is no agreed schema, so each node is compared with the most common one. */
-function describeLocalStates(nodes: readonly ListedNode[]): string[] {
-  const count = (schema: string) => nodes.filter((node) => node.schema === schema).length;
-  const commonSchema = nodes.map(({ schema }) => schema).toSorted((a, b) => count(b) - count(a))[0];
-  return nodes.map(({ schema }) => schema === commonSchema ? "equal" : "different");
-}
-
 function describeStates(state: ClusterSchema, nodes: readonly ListedNode[]): string[] {
-  return state.mode === "local"
-    ? describeLocalStates(nodes)
-    : nodes.map((node) => describeReplicatedState(state, node));
+  if (state.mode !== "local") return nodes.map((node) => describeReplicatedState(state, node));
+  // In local mode there is no agreed schema, so each node is compared with the most common one.
+  const commonSchema = findCommonSchema(nodes);
+  return nodes.map(({ schema }) => schema === commonSchema ? "equal" : "different");
 }
 
 function buildReport(state: ClusterSchema, nodes: readonly ListedNode[]) {

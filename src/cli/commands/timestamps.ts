@@ -1,9 +1,9 @@
 /** Parses times on the command line, and warns if a backup does not reach the requested time. */
 import { invalidOptionError } from "./usage_errors.ts";
+import { parseDuration } from "../../config/value_parsers.ts";
 
 /** A date with an optional time and offset, in the formats that `date`, SQLite and Marmot print. */
 const TIME = /^(\d{4}-\d\d-\d\d)(?:[T ](\d\d:\d\d)(:\d\d)?(?:[.,](\d+))?(?: ?(Z|[+-]\d\d(?::?\d\d)?))?)?$/i;
-const UNITS_MS: Readonly<Record<string, number>> = { s: 1_000, m: 60_000, h: 3_600_000, d: 86_400_000 };
 /** A write reaches the store within seconds, but an idle cluster takes this long to record that there was none. */
 const MAX_ARCHIVE_DELAY_MS = 400_000;
 /** Marmot prints times from the broker's clock, which may be ahead of the local clock by this much. */
@@ -17,8 +17,7 @@ const MAX_CLOCK_SKEW_MS = 60_000;
  */
 export function parseTimeArgument(flag: string, text: string, now: number = Date.now()): number {
   const invalid = (reason: string) => invalidOptionError(`${flag} ${text}`, reason);
-  const [, count, unit] = /^(\d+)([smhd])$/.exec(text) ?? [];
-  if (unit !== undefined) return Math.max(0, now - Number(count) * UNITS_MS[unit]!);
+  if (/^\d+[smhd]$/.test(text)) return Math.max(0, now - parseDuration(text)!);
   const [, day, minute = "00:00", second = ":00", fraction = "0", zone = "Z"] = TIME.exec(text) ?? [];
   if (day === undefined) throw invalid("it must be a time such as 2026-01-31T12:00 or an age such as 2h");
   const local = Date.parse(`${day}T${minute}${second}.${fraction.slice(0, 3).padEnd(3, "0")}Z`);

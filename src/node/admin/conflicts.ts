@@ -108,13 +108,7 @@ export async function restoreConflict(dbPath: string, id: string): Promise<strin
 /** Restores several conflicts in order, in one transaction. If any of them fails, nothing is written. */
 export function restoreConflicts(dbPath: string, ids: readonly string[]): Promise<string[]> {
   const uniqueIds = [...new Set(ids)];
-  return Promise.resolve(
-    withConflictLog(
-      dbPath,
-      false,
-      (db) => transaction(db, "IMMEDIATE", () => uniqueIds.map((id) => restoreOne(db, id))),
-    ),
-  );
+  return Promise.resolve(changeConflictLog(dbPath, (db) => uniqueIds.map((id) => restoreOne(db, id))));
 }
 
 /**
@@ -124,15 +118,14 @@ export function restoreConflicts(dbPath: string, ids: readonly string[]): Promis
  * @throws MarmotError (refused) if an ID does not exist. Nothing is dismissed in that case.
  */
 export function dismissConflicts(dbPath: string, selection: readonly string[] | ConflictFilter): number {
-  const dismiss = (db: Database) => {
+  return changeConflictLog(dbPath, (db) => {
     const selected = "length" in selection
       ? [...new Set(selection)].map((id) => requireConflict(db, id, "dismiss"))
       : readFiltered(db, selection);
     const unresolved = selected.filter(({ resolution }) => resolution === null);
     for (const { id } of unresolved) writeResolution(db, id, "dismissed");
     return unresolved.length;
-  };
-  return withConflictLog(dbPath, false, (db) => transaction(db, "IMMEDIATE", () => dismiss(db)));
+  });
 }
 
 function requireConflict(db: Database, id: string, action: "restore" | "dismiss"): LoggedConflict {
@@ -164,6 +157,10 @@ function restoreOne(db: Database, id: string): string {
   const written = restoreRow(db, conflict.loser, conflict.kind, conflict.winner);
   writeResolution(db, id, "restored");
   return written;
+}
+
+function changeConflictLog<T>(dbPath: string, change: (db: Database) => T): T {
+  return withConflictLog(dbPath, false, (db) => transaction(db, "IMMEDIATE", () => change(db)));
 }
 
 function withConflictLog<T>(dbPath: string, readOnly: boolean, action: (db: Database) => T): T {

@@ -5,6 +5,7 @@
  */
 import { Buffer } from "node:buffer";
 import process from "node:process";
+import type { NativeConnection } from "../../runtime/tls_interface.ts";
 
 export const HAS_DENO_SOCKETS: boolean = process.versions.deno !== undefined;
 
@@ -16,10 +17,7 @@ const spareBuffers: Uint8Array<ArrayBuffer>[] = [];
 type SocketEvent = "readable" | "error" | "end" | "close";
 
 /** The part of `Deno.TcpConn` that the socket uses. */
-interface TcpConnection {
-  read(buffer: Uint8Array): Promise<number | null>;
-  write(data: Uint8Array): Promise<number>;
-  closeWrite(): Promise<void>;
+interface TcpConnection extends Pick<NativeConnection, "read" | "write" | "closeWrite"> {
   close(): void;
 }
 

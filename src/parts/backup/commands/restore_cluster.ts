@@ -45,7 +45,7 @@ import { holdsUploads, openBlockBackup } from "../snapshot/block_backup.ts";
 import { shareBlocks, stageBlocks } from "../restore/block_restore.ts";
 import { describeRunningImports, keepUnimportedFiles } from "../restore/unimported_files.ts";
 import { withIntactSnapshot } from "../restore/intact_snapshot.ts";
-import type { SchemaChange } from "../restore/schema_restore.ts";
+import type { SchemaChange } from "../../../sqlite/image/file_import.ts";
 import { UndoPoint } from "../restore/undo_point.ts";
 import { diffTables, type IncompleteTable } from "../../../snapshot/table_changes.ts";
 import { downloadSnapshot } from "../../../snapshot/download.ts";

@@ -22,7 +22,6 @@ import {
   listSchemaChanges,
   needsSchemaRestore,
   restoreSchema,
-  type SchemaChange,
   type SchemaRestoreOptions,
 } from "./schema_restore.ts";
 import { type TouchedRow, TouchedRows } from "./touched_rows.ts";
@@ -44,6 +43,7 @@ import { serializeKey } from "../../../wire/row_key.ts";
 import { isReadOnlyReplica } from "../../../sqlite/changelog/read_only_triggers.ts";
 import { waitForCommit } from "../../../state/commit_request.ts";
 import { toApplicationName } from "../../../core/table_filter.ts";
+import type { SchemaChange } from "../../../sqlite/image/file_import.ts";
 
 /** How often to check for a batch boundary, or for the restore barriers to be read back. */
 const POLL_INTERVAL_MS = 50;

@@ -36,8 +36,6 @@ export interface SchemaRestoreOptions {
   readonly only: readonly string[];
 }
 
-export type { SchemaChange };
-
 /** Returns true if the node can publish a migration, and the selected tables have had one since the recovery point. */
 export function needsSchemaRestore({ db, past, only }: SchemaRestoreOptions): boolean {
   if (!mayCopyMigrations(db) || isReadOnlyReplica(db)) return false;
