@@ -99,6 +99,10 @@ export class BrokerDisk {
   /** The server takes writes before the devices return. */
   private async restoreServer(server: Sidecar, random: Random, step: number): Promise<void> {
     restoreDisk(server, "old");
+    for (const values of server.readContents().values().toArray().flat()) {
+      const row = this.cluster.expected.rows.get(String(values.token));
+      if (row !== undefined) row.restored = values;
+    }
     server.recover();
     while (server.alive?.started === false) await this.cluster.run(10);
     for (const letter of "xyz") {

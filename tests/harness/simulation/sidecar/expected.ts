@@ -28,6 +28,8 @@ export class ExpectedRow {
   isLateChild = false;
   /** True if neither an entry nor a generated ID shows that it is new. */
   isUntraceable = false;
+  /** Its values on a disk that was restored in this round. They may equal later ones by chance. */
+  restored: Values | undefined;
 
   /** @param inserter the node that has inserted it in this round */
   constructor(readonly table: string, readonly token: string, values: Values, readonly inserter?: string) {
@@ -41,6 +43,7 @@ export class ExpectedRow {
     if (cell.writer === node) return true;
     // A column that the node lacks has no value there.
     if (cell.writer === undefined && !(column in seen)) return true;
+    if (cell.writer !== undefined && column in seen && this.restored?.[column] === seen[column]) return false;
     return cell.allowed.includes(seen[column]!) && (cell.writer === undefined || !cell.former.includes(seen[column]!));
   }
 
