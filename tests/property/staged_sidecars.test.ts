@@ -333,3 +333,13 @@ test("an old file does not repeat an insert that it has published after another 
   restoreDisk(device, "old");
   await pair.assertRightAfterReturn();
 });
+
+test("a pending update stands if a repeated migration renames its column and edits another row", async () => {
+  await using pair = await startPair();
+  const { server, device, write, migrate } = pair;
+  write(device, "UPDATE item SET title = 'pending' WHERE code = 'a'");
+  const sql = `ALTER TABLE item RENAME COLUMN title TO heading; ALTER TABLE item ADD COLUMN label;
+    UPDATE item SET label = upper(code); UPDATE item SET heading = 'edited' WHERE code = 'b'`;
+  for (const node of [server, device]) migrate(node, sql);
+  await pair.assertRightAfterReturn();
+});

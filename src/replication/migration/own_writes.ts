@@ -118,10 +118,13 @@ export class OwnWrites {
   }
 
   private describeRepetition(late: LateWrites, { name }: CopiedTable): Repetition {
-    const table = late.mapping.installed.captured.get(fold(name))!;
-    const known = this.appliedNames[fold(name)]?.columns;
+    const { captured, names } = late.mapping.installed;
+    const table = captured.get(fold(name))!;
+    const present = new Set(table.columns.map(fold));
+    const known = Object.keys(this.appliedNames[fold(name)]?.columns ?? {})
+      .map((column) => names.resolveColumn(fold(name), column, present));
     // Before the first migration, a cluster may have no schema.
-    const added = table.columns.flatMap((column, index) => known && !Object.hasOwn(known, fold(column)) ? index : []);
+    const added = [...present].flatMap((column, index) => known.length > 0 && !known.includes(column) ? index : []);
     return { added, hasWrittenAllRows: hasEntryForEveryRow(this.context.db, table) };
   }
 
