@@ -49,7 +49,7 @@ export type { Node, NodeOptions } from "./options.ts";
 import { forgetCleanup, wasCleaned } from "../state/cleanup_record.ts";
 import { setResyncing } from "../state/resync_marker.ts";
 import { describeTables } from "../state/start_facts.ts";
-import { recordStart, wasTruncated } from "./stream_recovery.ts";
+import { recordReconnections, recordStart, wasTruncated } from "./stream_recovery.ts";
 import { keepCopy } from "./replace_file.ts";
 import { UnfamiliarFile } from "./unfamiliar_file.ts";
 import { describeReset } from "../state/start_messages.ts";
@@ -527,6 +527,7 @@ export class RunningNode implements Node {
       await connection.close();
       throw error;
     }
+    if (!this.options.readOnly) recordReconnections(broker, this.log, this.shutdown.signal);
     this.backgroundTasks.start(broker);
     this.joining.resolve(broker);
     this.log.info("connected", { broker: broker.description });

@@ -10,7 +10,7 @@ import type { ChangeStream } from "../core/change_stream_interface.ts";
 import type { Database } from "../core/database_interface.ts";
 import type { Watermark } from "../cluster/archive_progress.ts";
 import { type ListedNode, listNodes } from "../cluster/node_directory.ts";
-import type { Runtime } from "../core/runtime_interface.ts";
+import type { Log, Runtime } from "../core/runtime_interface.ts";
 import { jsonKey, supportsKeys } from "../core/registry_client.ts";
 import { type Cursor, readAheadPositions, readPositions, resetCursor } from "../sqlite/metadata/cursors.ts";
 import { readMetadata } from "../sqlite/catalog/internal_tables.ts";
@@ -19,11 +19,13 @@ import { findRepublisher, type Republication, SPLITS_KEY } from "../cluster/spli
 import { findLaterChanges, readMessages } from "../replication/stream/read_ahead.ts";
 
 const REINITIALIZATIONS_KEY = jsonKey<Reinitializations>("beginnings", {});
-/** For each start of a node, the last sequence of each stream, the broker's time and `pendingAfter`. */
-const STARTS_KEY = jsonKey<readonly (readonly [sequence: number, time: number, own?: VersionVector])[][]>("starts", []);
+/** For each start or reconnection of a node, the last sequence of each stream, the broker's time and `pendingAfter`. */
+const STARTS_KEY = jsonKey<readonly StreamEnd[][]>("starts", []);
 const MAX_STARTS = 200;
 /** Ends the errors that need an operator. */
 const ROWS_UNCHANGED = "this node's rows are left unchanged (see docs/operate/recover.md)";
+
+type StreamEnd = readonly [sequence: number, time: number, own?: VersionVector];
 
 /** A shard whose stream lacks messages that this node has applied. */
 interface Truncation {
@@ -104,14 +106,35 @@ async function isMessageLost(stream: ChangeStream, { sequence, digest, time }: C
   return stored !== undefined && (stored.digest !== digest || stored.time !== time);
 }
 
+/** @param pendingAfter undefined for a reconnection */
 export async function recordStart(
   { streams, registry }: Broker,
-  pendingAfter: readonly VersionVector[],
+  pendingAfter?: readonly VersionVector[],
 ): Promise<void> {
   const states = await Promise.all(streams.map((stream) => stream.state()));
   if (!supportsKeys(registry) || states.some(({ time }) => time === undefined)) return;
-  const ends = states.map(({ lastSequence, time }, shard) => [lastSequence, time!, pendingAfter[shard] ?? {}] as const);
-  await STARTS_KEY.update(registry, (all) => [...all, ends].slice(-MAX_STARTS));
+  // During an election, a replica that lags may have answered.
+  if (pendingAfter === undefined && states.some(({ lacksMajority }) => lacksMajority)) return;
+  const ends = states.map(({ lastSequence, time }, shard): StreamEnd =>
+    pendingAfter ? [lastSequence, time!, pendingAfter[shard] ?? {}] : [lastSequence, time!]
+  );
+  await STARTS_KEY.update(registry, (all) => {
+    // An unstable link must not displace the starts.
+    const { starts = [], others = [] } = Object.groupBy([...all, ends], ([end]) => end?.[2] ? "starts" : "others");
+    return [...others.slice(-MAX_STARTS), ...starts.slice(-MAX_STARTS)];
+  });
+}
+
+/** A broker on another machine can return to an older disk without any node starting. */
+export function recordReconnections(broker: Broker, log: Log, signal: AbortSignal): void {
+  let wasLost = false;
+  const unsubscribe = broker.onConnection((isConnected) => {
+    if (isConnected && wasLost) {
+      recordStart(broker).catch((error) => log.debug("cannot record reconnection", { error: String(error) }));
+    }
+    wasLost = !isConnected;
+  });
+  signal.addEventListener("abort", unsubscribe, { once: true });
 }
 
 /** Lists the nodes that have started after `time` with pending entries, on a file that lacks their messages in `seen`. */

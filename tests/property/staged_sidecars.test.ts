@@ -343,3 +343,25 @@ test("a pending update stands if a repeated migration renames its column and edi
   for (const node of [server, device]) migrate(node, sql);
   await pair.assertRightAfterReturn();
 });
+
+test("a device reports the split if only the broker was restored, and its stream has expired up to the cursor", async () => {
+  await using pair = await startPair();
+  const { server, device, write, server: { world, world: { broker, stream } } } = pair;
+  stream.clock = () => Math.trunc(world.time.now);
+  server.disconnect();
+  const restore = broker.backUp();
+  write(device, "UPDATE item SET title = 'lost'");
+  device.recover();
+  await world.run(SETTLE_MS);
+  device.alive!.kill();
+  restore();
+  write(server, "UPDATE item SET state = 'newer'");
+  server.recover();
+  await world.run(SETTLE_MS);
+  assert.deepEqual(device.column("SELECT cursor FROM __marmot__cursors"), [stream.end]);
+  stream.purge(stream.messages.length);
+  device.recover();
+  await world.run(3 * SETTLE_MS);
+  assert.ok(server.alive!.running.status().problems?.some(({ code }) => code === "cluster_split"));
+  assert.deepEqual(device.column("SELECT DISTINCT title FROM item"), ["lost"]);
+});
