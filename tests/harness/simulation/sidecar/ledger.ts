@@ -16,6 +16,8 @@ interface Fact {
   readonly token: string;
   readonly column: string;
   readonly value: Value;
+  /** The row's ID on the node that has read it. */
+  readonly id?: Value | undefined;
 }
 
 interface LoggedRow {
@@ -118,14 +120,18 @@ export class Ledger {
       );
   }
 
-  private isLogged({ table, token, column, value }: Fact, logged: readonly LoggedRow[]): boolean {
+  private isLogged({ table, token, column, value, id }: Fact, logged: readonly LoggedRow[]): boolean {
     // A patch's loser may have only its key and the updated columns.
     const listRows = (table: string, token: Value) =>
       logged.filter((one) => one.table === table && (one.row.token ?? token) === token).map(({ row }) => row);
     // The log has a parent's ID, which may have changed since. The children of a parent that has lost follow the winner.
     if (column === PARENT) return listRows(table, token).length + listRows(PARENT, value).length > 0;
     const names = this.listDeclarations(table, column).map(({ name }) => name);
-    return listRows(table, token).some((row) => names.some((name) => row[name] === value));
+    // After a rebuild, another record can have the row's ID. The log then shows the value among that record's.
+    const sameKey = logged.filter((one) => one.table === table && id !== undefined && one.row.id === id);
+    return [...listRows(table, token), ...sameKey.map(({ row }) => row)].some((row) =>
+      names.some((name) => row[name] === value)
+    );
   }
 
   private isDefault({ table, column, value }: Fact): boolean {
@@ -166,7 +172,7 @@ function listFacts(contents: Contents): Map<string, Fact> {
     for (const values of rows) {
       for (const [column, value] of Object.entries(values)) {
         if (column === "id" || column === COUNTER) continue;
-        const fact = { table, token: String(values.token), column, value };
+        const fact = { table, token: String(values.token), column, value, id: values.id };
         facts.set(nameFact(fact), fact);
       }
     }
