@@ -2,6 +2,8 @@
  * Finds the pending entries that the cluster has or may have accepted, for a resync that skips their messages.
  * Publishing them again would undo later changes on every node. See docs/internals/repair.md.
  */
+import { existsSync } from "node:fs";
+import { join } from "node:path";
 import type { VersionVector } from "../cluster/version_vector.ts";
 import type { ChangeStream } from "../core/change_stream_interface.ts";
 import type { Database } from "../core/database_interface.ts";
@@ -26,6 +28,7 @@ import {
   writeUnsentEntries,
 } from "../sqlite/metadata/unsent_entries.ts";
 import type { SentFrame, SentLog } from "../state/sent_log.ts";
+import { DISCARDED_FILE } from "../state/set_aside.ts";
 import type { LastAccepted } from "../wire/acceptance.ts";
 import { readFrameSeqs } from "../wire/message_codec.ts";
 
@@ -77,6 +80,8 @@ export class PublishedEntries {
   /** The same for the inserts without triggers, by the ID of their gap. Clear it once they are set aside. */
   gapEnds = new Map<string, string | undefined>();
   private previousLogs: Engine["sentLogs"] = [];
+
+  constructor(private readonly folder: string) {}
 
   /**
    * Call it before a session publishes.
@@ -146,7 +151,9 @@ export class PublishedEntries {
     const isKnown = hasRecordOf(engine, accepted) && this.findDoubtfulGaps(db, engine, accepted).length === 0;
     // A sidecar takes a ticket to publish an image, whose entries the sent log does not list.
     const maySkipImage = this.isOlderCopy && !engine.installed.usesLease && skipsTicket(engine, accepted);
-    const ends = isKnown && !maySkipImage && !hasPassedEntry(engine, accepted, this.isOlderCopy)
+    // Nor does it list the entries that the file's original has discarded with a migration.
+    const mayBeDiscarded = this.isOlderCopy && existsSync(join(this.folder, DISCARDED_FILE));
+    const ends = isKnown && !maySkipImage && !mayBeDiscarded && !hasPassedEntry(engine, accepted, this.isOlderCopy)
       ? []
       : readSentLimits(db, nodeId, listEpochs(accepted)) ?? this.endsAtOpen;
     for (const [name, log] of mapping.logs) {

@@ -82,9 +82,10 @@ export class Resync {
   private readonly blocked: Condition;
   /** True while the node must not publish, because another has recovered some of its pending entries. */
   private hasRecoveredEntries = false;
-  readonly published = new PublishedEntries();
+  readonly published: PublishedEntries;
 
   constructor(private readonly options: ResyncOptions) {
+    this.published = new PublishedEntries(options.place.folder);
     const message = "resync required but not yet possible; will retry";
     this.blocked = options.problems.condition({ subject: "node", message, level: "warn", warnsOnly: true });
   }

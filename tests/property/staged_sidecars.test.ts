@@ -9,6 +9,7 @@ import { NO_FAULTS } from "../harness/simulation/link.ts";
 import { SidecarCluster } from "../harness/simulation/sidecar/cluster.ts";
 import type { Sidecar } from "../harness/simulation/sidecar/node.ts";
 import { restoreDisk, saveDisk } from "../harness/simulation/sidecar/old_disks.ts";
+import { decideIfAsked } from "../harness/simulation/sidecar/operator.ts";
 import { drawScenario } from "../harness/simulation/sidecar/scenario.ts";
 import { tempFolder } from "../harness/tmp.ts";
 import { migrateOnce } from "../harness/upgrading_cluster.ts";
@@ -364,4 +365,21 @@ test("a device reports the split if only the broker was restored, and its stream
   await world.run(3 * SETTLE_MS);
   assert.ok(server.alive!.running.status().problems?.some(({ code }) => code === "cluster_split"));
   assert.deepEqual(device.column("SELECT DISTINCT title FROM item"), ["lost"]);
+});
+
+test("an old file does not publish the writes that a decision has discarded since", async () => {
+  await using pair = await startPair();
+  const { server, device, write, server: { world } } = pair;
+  device.app.exec("UPDATE item SET title = 'discarded'");
+  saveDisk(device);
+  write(server, "ALTER TABLE item ADD COLUMN label TEXT");
+  device.app.exec("ALTER TABLE item ADD COLUMN label INTEGER");
+  world.hasManualDdl = true;
+  await world.run(SETTLE_MS);
+  device.recover();
+  await world.run(SETTLE_MS);
+  await decideIfAsked(world);
+  await pair.assertRightAfterReturn();
+  restoreDisk(device, "current");
+  await pair.assertRightAfterReturn();
 });
