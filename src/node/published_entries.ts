@@ -24,6 +24,7 @@ import {
   type OldChanges,
   readOldChanges,
   readSentLimits,
+  readUnsentEntries,
   writeOldChanges,
   writeUnsentEntries,
 } from "../sqlite/metadata/unsent_entries.ts";
@@ -102,7 +103,8 @@ export class PublishedEntries {
       return { table, seq, stamp: String(log.readStamp(seq) ?? "") };
     });
     this.endsAtOpen = ends;
-    this.isOlderCopy = isOlderCopy;
+    const stored = readUnsentEntries(db, node, epochs);
+    this.isOlderCopy = isOlderCopy || stored?.isOlderCopy === true;
     this.gapEnds = new Map(
       readGaps(db).map(({ id, table }) => [id, engine.applier.uncaptured.getRows(table)?.readEnd()]),
     );
@@ -111,8 +113,8 @@ export class PublishedEntries {
       return { [node]: { nonce, epoch, number } };
     });
     // An interrupted resync may have recorded earlier ends, which these would override.
-    if (hasPublished && readOldChanges(db) === null) {
-      inCommitWindow(() => writeUnsentEntries(db, { node, epochs, ends }));
+    if ((hasPublished || (isOlderCopy && stored !== undefined)) && readOldChanges(db) === null) {
+      inCommitWindow(() => writeUnsentEntries(db, { node, epochs, ends, ...stored, isOlderCopy }));
     }
     this.previousLogs = sentLogs;
   }

@@ -383,3 +383,21 @@ test("an old file does not publish the writes that a decision has discarded sinc
   restoreDisk(device, "current");
   await pair.assertRightAfterReturn();
 });
+
+test("an old file is still known to be old after a restart before its resync", async () => {
+  await using pair = await startPair();
+  const { server, device, write, migrate } = pair;
+  await pair.assertRightAfterReturn();
+  migrate(device, "ALTER TABLE item ADD COLUMN label");
+  write(device, "INSERT INTO item(code) VALUES ('e')");
+  saveDisk(device);
+  await pair.assertRightAfterReturn();
+  write(server, "DELETE FROM item WHERE code = 'e'");
+  await pair.assertRightAfterReturn();
+  restoreDisk(device, "current");
+  device.disconnect();
+  device.start();
+  await server.world.run(SETTLE_MS);
+  device.alive!.kill();
+  await pair.assertRightAfterReturn();
+});

@@ -17,14 +17,21 @@ export interface UnsentEntries {
   readonly node: string;
   readonly epochs: readonly number[];
   readonly ends: readonly LogEnd[];
+  /** The data directory shows this only at the first start after a restore. */
+  readonly isOlderCopy?: boolean;
 }
 
 /** Returns the ends of the entries that can have been sent up to these epochs, or undefined if that is unknown. */
 export function readSentLimits(db: Database, node: string, epochs: readonly number[]): readonly LogEnd[] | undefined {
   if (epochs.every((epoch) => epoch === 0)) return [];
+  return readUnsentEntries(db, node, epochs)?.ends;
+}
+
+/** Returns the record, unless it is another node's or precedes one of the epochs. */
+export function readUnsentEntries(db: Database, node: string, epochs: readonly number[]): UnsentEntries | undefined {
   const stored: UnsentEntries | null = JSON.parse(readMetadata(db, UNSENT_KEY) ?? "null");
   const applies = stored?.node === node && epochs.every((epoch, shard) => epoch <= stored.epochs[shard]!);
-  return applies ? stored.ends : undefined;
+  return applies ? stored : undefined;
 }
 
 export function writeUnsentEntries(db: Database, unsent: UnsentEntries): void {
