@@ -262,14 +262,8 @@ export class CaptureScheduler {
 
   /** Installs a changed schema once the application's migration has ended. Returns the time to wait in milliseconds. */
   private installAfterMigration(now: number): number {
-    const { db, engine, schema, inCommitWindow, runtime: { clock } } = this.options;
-    const hold = this.hold ??= new MigrationHold(
-      db,
-      engine.installed,
-      now,
-      schema.series,
-      () => schema.hasNewConnections,
-    );
+    const { db, engine, inCommitWindow, runtime: { clock } } = this.options;
+    const hold = this.hold ??= new MigrationHold(db, engine.installed, now, this.options.schema.series);
     const { steps } = hold;
     const pause = hold.remainingMs(clock.now(), this.isStopping);
     if (hold.steps > steps && !this.hasNewSettings) this.options.readerGate.recordStep();

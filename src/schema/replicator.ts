@@ -381,15 +381,10 @@ export class SchemaReplicator {
 
   private receiveRegistryState(setting: SchemaSetting, agreed: AgreedSchema, now: number): void {
     this.setting = setting;
-    if (this.isReplicated || this.options.installed().captured.size === 0) this.watchFileOpens(now);
+    if (this.isReplicated) this.watchFileOpens(now);
     // With local schemas, other nodes may make the same changes and later revert them.
-    if (!this.isReplicated) this.initialObjects = [];
+    else this.initialObjects = [];
     this.receiveClusterSchema(agreed, now);
-  }
-
-  /** True if a process has opened the database since this node connected, and still has it open. */
-  get hasNewConnections(): boolean {
-    return this.openings?.areLeft() === true;
   }
 
   private watchFileOpens(now: number): void {

@@ -15,10 +15,6 @@ import { type MigrationState, readMigrationState } from "../../sqlite/install/mi
 const STEP_QUIET_MS = 250;
 const SERIES_QUIET_MS = 750;
 const MAX_SERIES_MS = 60_000;
-/** The limits for a pause in a database's first migrations and for all of them, and how often to check for their tool. */
-const MAX_SETUP_PAUSE_MS = 11_000;
-const MAX_SETUP_MS = 1_800_000;
-const TOOL_POLL_MS = 100;
 /**
  * After this many commits that are not migration steps, the application is serving traffic. Its own writes compete with
  * the migration for the lock, so a long hold would only delay their replication.
@@ -38,8 +34,6 @@ export class MigrationHold {
   private dataVersion: number | undefined;
   private otherCommits = 0;
   private lastStepAt = -Infinity;
-  /** The last step that has added to the migration history. */
-  private lastRecord: { readonly at: number; readonly otherCommits: number } | undefined;
   private lastCopyPhaseAt = -Infinity;
   private nextBatchAt = -Infinity;
 
@@ -48,7 +42,6 @@ export class MigrationHold {
     private readonly installed: InstalledState,
     private readonly since: number,
     private readonly series: ChangeSeries = new ChangeSeries(),
-    private readonly isToolConnected: () => boolean = () => false,
   ) {}
 
   /** True if the application is writing while a table lacks triggers. Installing cannot wait for a commit window. */
@@ -66,8 +59,7 @@ export class MigrationHold {
    */
   remainingMs(now: number, isStopping = false): number {
     const state = transaction(this.db, "DEFERRED", () => this.observe(now));
-    const setupEnd = Math.min(this.setupEnd(), now + TOOL_POLL_MS);
-    const seriesEnd = isStopping ? now : Math.max(this.seriesEnd(state), setupEnd);
+    const seriesEnd = isStopping ? now : this.seriesEnd(state);
     return Math.max(now, seriesEnd, this.copyEnd(state), this.nextBatchAt) - now;
   }
 
@@ -97,7 +89,6 @@ export class MigrationHold {
     if (state.step === this.state?.step) this.otherCommits++;
     else {
       [this.steps, this.lastStepAt] = [this.steps + 1, now];
-      if (state.history !== this.state?.history) this.lastRecord = { at: now, otherCommits: this.otherCommits };
       this.series.recordStep(now, readSchemaObjects(this.db), state.history, this.installed.schema.tables.keys());
     }
     if (JSON.stringify(state.copies) !== JSON.stringify(this.state?.copies)) this.lastCopyPhaseAt = now;
@@ -112,18 +103,6 @@ export class MigrationHold {
     if (this.series.isChurn) return since + (hasMoreTables ? STEP_QUIET_MS : 0);
     if (this.otherCommits >= TRAFFIC_COMMITS) return Math.min(lastStepAt + TRAFFIC_QUIET_MS, since + MAX_TRAFFIC_MS);
     return Math.min(lastStepAt + (this.steps > 1 ? SERIES_QUIET_MS : STEP_QUIET_MS), since + MAX_SERIES_MS);
-  }
-
-  /**
-   * A tool's pauses grow with its schema, and on a slow machine. Marmot waits for them only while no table is replicated,
-   * because a server that migrates at its start then makes its first writes without triggers.
-   */
-  private setupEnd(): number {
-    const { installed, lastRecord, since } = this;
-    if (installed.captured.size > 0 || installed.usesLease || lastRecord === undefined) return -Infinity;
-    // A step may commit its rows before its record.
-    if (this.otherCommits - lastRecord.otherCommits >= TRAFFIC_COMMITS || !this.isToolConnected()) return -Infinity;
-    return Math.min(lastRecord.at + Math.min(2 * (lastRecord.at - since), MAX_SETUP_PAUSE_MS), since + MAX_SETUP_MS);
   }
 
   private copyEnd({ copies }: MigrationState): number {

@@ -32,27 +32,6 @@ test("holds through schema changes, rebuilds and data migrations for up to a min
   assert.equal(commitAt(60_000, REBUILD), 0);
 });
 
-for (const end of ["pauses for too long", "exits", "begins to serve", "finds a replicated table"]) {
-  test(`waits through the long pauses of a database's first migrations, unless the tool ${end}`, async () => {
-    const isFirst = end !== "finds a replicated table";
-    await using pair = await corePair(isFirst ? "CREATE TABLE schema_migrations(version TEXT PRIMARY KEY)" : SCHEMA);
-    let isConnected = true;
-    const hold = new MigrationHold(pair.a.node.db, pair.a.node.installed, 0, undefined, () => isConnected);
-    for (const now of [0, 200, 100_000]) {
-      pair.a.run(`CREATE TABLE t${now}${COLUMNS}; INSERT INTO schema_migrations VALUES (${now})`);
-      hold.remainingMs(now);
-    }
-    if (end === "exits") isConnected = false;
-    for (let writes = end === "begins to serve" ? 3 : 1; writes > 0; writes--) {
-      pair.a.run("INSERT INTO t0(v) VALUES (1)");
-      hold.remainingMs(100_000);
-    }
-    const isWaiting = end === "pauses for too long";
-    const isHolding = [100_000, 110_000, 111_000].map((now) => hold.remainingMs(now) > 0);
-    assert.deepEqual(isHolding, [isWaiting, isWaiting, false]);
-  });
-}
-
 test("limits the hold to a second while the application serves traffic", async () => {
   await using pair = await corePair(SCHEMA);
   const { commitAt } = startHold(pair.a);
