@@ -3,6 +3,7 @@ import assert from "node:assert/strict";
 import type { DatabaseSync } from "node:sqlite";
 import { test } from "node:test";
 import { listConflicts } from "../../src/node/admin/conflicts.ts";
+import { setAlone } from "../../src/state/alone_marker.ts";
 import { openApplication } from "../harness/migrating_cluster.ts";
 import { Random } from "../harness/random.ts";
 import { NO_FAULTS } from "../harness/simulation/link.ts";
@@ -400,4 +401,19 @@ test("an old file is still known to be old after a restart before its resync", a
   await server.world.run(SETTLE_MS);
   device.alive!.kill();
   await pair.assertRightAfterReturn();
+});
+
+test("an old file applies its own image and keeps its writes if its only peer has been forgotten", async () => {
+  await using pair = await startPair();
+  const { server, device, write, migrate, server: { world } } = pair;
+  saveDisk(device);
+  migrate(device, REBUILD);
+  await pair.assertRightAfterReturn();
+  server.alive!.kill();
+  restoreDisk(device, "old");
+  setAlone(`${device.path}-marmot`, true);
+  write(device, "UPDATE item SET title = 'new' WHERE code = 'a'");
+  device.recover();
+  await world.run(6 * SETTLE_MS);
+  assert.deepEqual(device.column("SELECT label || title FROM item WHERE code = 'a'"), ["Anew"]);
 });

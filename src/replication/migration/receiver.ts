@@ -4,6 +4,7 @@ import { formatBytes } from "../../core/format.ts";
 import type { Condition } from "../../core/problems.ts";
 import { readMetadata } from "../../sqlite/catalog/internal_tables.ts";
 import { APPLIED_IMAGE_KEY, readPendingMigration } from "../../sqlite/metadata/pending_migration.ts";
+import { isAlone } from "../../state/alone_marker.ts";
 import type { Delivery } from "../../wire/acceptance.ts";
 import { commitsMigration, decodeChunk, type ImageChunk, type ImageHeader } from "../../wire/image_codec.ts";
 import type { Components } from "../lease/components.ts";
@@ -142,7 +143,7 @@ export class MigrationReceiver {
     const { db, engine, jobs, schema, settings, runtime: { log } } = this.options;
     if (readMetadata(db, APPLIED_IMAGE_KEY) === String(id)) return !jobs.isBusy;
     // The image may contain an older copy's entries, and later writes that replace them. A lone node cannot resync.
-    const hasPeers = engine.applier.getAcceptanceState(0).size > 1;
+    const hasPeers = engine.applier.getAcceptanceState(0).size > 1 && !isAlone(settings.folder);
     if (isFromSelf && !isOwn && hasPeers && !jobs.isBusy && this.hasPendingEntries()) this.objection = OLDER_COPY;
     if (this.objection !== undefined) {
       this.requestResync(`a migration cannot be applied, because ${this.objection}`);
