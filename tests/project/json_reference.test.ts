@@ -31,10 +31,13 @@ const TYPES: readonly [path: string, type: string, sections: readonly string[]][
 
 /** A node's report has these fields, but `ListedNode` omits them. */
 const OMITTED = ["call", "reached"];
+/** The status file has these fields, but `StatusReport` omits them. */
+const ONLY_IN_STATUS_FILE = ["pid", "onlyReaders", "lockedByCommand", "ended"];
 
 for (const [path, type, sections] of TYPES) {
   test(`docs/reference/json.md describes every field of ${type}`, () => {
-    const fields = listTypeFields(path, type).filter((field) => !OMITTED.includes(field));
+    const omitted = type === "ExaminedStatus" ? [...OMITTED, ...ONLY_IN_STATUS_FILE] : OMITTED;
+    const fields = listTypeFields(path, type).filter((field) => !omitted.includes(field));
     assert.notEqual(fields.length, 0);
     assert.deepEqual(listUndocumented(fields, sections), []);
   });
