@@ -13,6 +13,7 @@ import { readPositions } from "../../sqlite/metadata/cursors.ts";
 import { GapRows } from "../../sqlite/metadata/gap_rows.ts";
 import { readNextIds } from "../../sqlite/metadata/id_partitions.ts";
 import { MANAGED_ID_LIMIT } from "../../sqlite/metadata/id_triggers.ts";
+import { readPendingMigration } from "../../sqlite/metadata/pending_migration.ts";
 import { rejectRowErrors } from "../../sqlite/writer/row_rejection.ts";
 import { type Change, isIdenticalValue, OP_DELETE, OP_INSERT, OP_UPDATE, type Values } from "../../wire/change.ts";
 import type { ConflictRecorder, LostInsert, LostUpdates } from "./conflict_recorder.ts";
@@ -51,7 +52,7 @@ export class UncapturedWrites {
   /** Returns a guard for changes to a table with a capture gap, and undefined for any other table. */
   createGuard(tx: Transaction, local: LocalTable, origin: ChangeOrigin): GapGuard | undefined {
     const rows = this.getRows(local.table.name);
-    return rows?.findGap() && new GapGuard(tx, local, origin, rows);
+    return rows?.findGap() && new GapGuard(tx, local, origin, rows, readPendingMigration(this.db) !== undefined);
   }
 
   /** Settles the rows of entries that are being read back. An insert also shows that an emptied table is being filled. */
@@ -118,6 +119,8 @@ export class GapGuard {
     private readonly local: LocalTable,
     private readonly origin: ChangeOrigin,
     readonly rows: GapRows,
+    /** True if an image will publish the table. Otherwise, the nodes that apply its repair log the rows that it deletes. */
+    private readonly isMigrating: boolean,
   ) {
     this.isUncapturedInsert = rows.createInsertTest();
   }
@@ -146,7 +149,8 @@ export class GapGuard {
   /** Returns true if another node's patch has found no row, although no message has deleted it. */
   isLostUpdate({ patch, isWithdrawn }: Change, key: Values): boolean {
     const { local, origin, rows } = this;
-    return patch !== undefined && !isWithdrawn && (origin.kind === "remote" || origin.kind === "parked") &&
+    if (!this.isMigrating || patch === undefined || isWithdrawn) return false;
+    return (origin.kind === "remote" || origin.kind === "parked") &&
       rows.readSettled(key) === undefined && local.writer.read(key) === undefined;
   }
 
