@@ -46,6 +46,7 @@ export interface DatabaseSessionContext extends
     | "replaced"
     | "leftBehind"
     | "wasTruncated"
+    | "onReconnected"
   > {
   readonly settings: Settings;
   readonly membership: Membership;

@@ -49,7 +49,7 @@ export type { Node, NodeOptions } from "./options.ts";
 import { forgetCleanup, wasCleaned } from "../state/cleanup_record.ts";
 import { setResyncing } from "../state/resync_marker.ts";
 import { describeTables } from "../state/start_facts.ts";
-import { recordReconnections, recordStart, wasTruncated } from "./stream_recovery.ts";
+import { recordStart, wasTruncated } from "./stream_recovery.ts";
 import { keepCopy } from "./replace_file.ts";
 import { UnfamiliarFile } from "./unfamiliar_file.ts";
 import { describeReset } from "../state/start_messages.ts";
@@ -317,6 +317,7 @@ export class RunningNode implements Node {
       conflict: (reason) => this.failWithIdConflict(reason),
       replaced: (reason) => this.restart("databaseReopened", reason),
       wasTruncated,
+      onReconnected: (broker) => this.recordStart(broker),
       leftBehind: (reason, isTruncated, event) => {
         const { broker } = this.connection!;
         // The subscriber calls again every few seconds, which repeats a failed report.
@@ -527,7 +528,6 @@ export class RunningNode implements Node {
       await connection.close();
       throw error;
     }
-    if (!this.options.readOnly) recordReconnections(broker, this.log, this.shutdown.signal);
     this.backgroundTasks.start(broker);
     this.joining.resolve(broker);
     this.log.info("connected", { broker: broker.description });
@@ -539,11 +539,13 @@ export class RunningNode implements Node {
     // The file may have been replaced by one with a different node ID during the request.
     if (id !== this.id) return await this.replaceLease(connection);
     connection.watchLease(this.fail);
-    if (!this.options.readOnly) {
-      recordStart(connection.broker, this.resync.published.pendingAfter)
-        .catch((error) => this.log.debug("cannot record start", { error: String(error) }));
-    }
+    this.recordStart(connection.broker, this.resync.published.pendingAfter);
     await this.resume(connection.broker);
+  }
+
+  private recordStart(...start: Parameters<typeof recordStart>): void {
+    if (this.options.readOnly) return;
+    recordStart(...start).catch((error) => this.log.debug("cannot record start", { error: String(error) }));
   }
 
   /** Exchanges the lease after the node ID has changed. */

@@ -10,7 +10,7 @@ import type { ChangeStream } from "../core/change_stream_interface.ts";
 import type { Database } from "../core/database_interface.ts";
 import type { Watermark } from "../cluster/archive_progress.ts";
 import { type ListedNode, listNodes } from "../cluster/node_directory.ts";
-import type { Log, Runtime } from "../core/runtime_interface.ts";
+import type { Runtime } from "../core/runtime_interface.ts";
 import { jsonKey, supportsKeys } from "../core/registry_client.ts";
 import { type Cursor, readAheadPositions, readPositions, resetCursor } from "../sqlite/metadata/cursors.ts";
 import { readMetadata } from "../sqlite/catalog/internal_tables.ts";
@@ -106,7 +106,7 @@ async function isMessageLost(stream: ChangeStream, { sequence, digest, time }: C
   return stored !== undefined && (stored.digest !== digest || stored.time !== time);
 }
 
-/** @param pendingAfter undefined for a reconnection */
+/** @param pendingAfter undefined for a reconnection. An external broker can be restored without any node starting. */
 export async function recordStart(
   { streams, registry }: Broker,
   pendingAfter?: readonly VersionVector[],
@@ -123,18 +123,6 @@ export async function recordStart(
     const { starts = [], others = [] } = Object.groupBy([...all, ends], ([end]) => end?.[2] ? "starts" : "others");
     return [...others.slice(-MAX_STARTS), ...starts.slice(-MAX_STARTS)];
   });
-}
-
-/** A broker on another machine can return to an older disk without any node starting. */
-export function recordReconnections(broker: Broker, log: Log, signal: AbortSignal): void {
-  let wasLost = false;
-  const unsubscribe = broker.onConnection((isConnected) => {
-    if (isConnected && wasLost) {
-      recordStart(broker).catch((error) => log.debug("cannot record reconnection", { error: String(error) }));
-    }
-    wasLost = !isConnected;
-  });
-  signal.addEventListener("abort", unsubscribe, { once: true });
 }
 
 /** Lists the nodes that have started after `time` with pending entries, on a file that lacks their messages in `seen`. */

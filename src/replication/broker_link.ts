@@ -18,6 +18,7 @@ export interface BrokerLinkOptions extends Pick<Components, "runtime" | "problem
   /** See `ReplicationOptions.leftBehind`. */
   readonly leftBehind: (reason: string, hasLostEnd: boolean) => string | undefined;
   readonly wasTruncated: (broker: Broker, shard: number, expired: Cursor) => Promise<boolean>;
+  readonly onReconnected: (broker: Broker) => void;
   /** Returns true while a thread exports or applies a large migration. */
   readonly isMigrating: () => boolean;
 }
@@ -68,6 +69,7 @@ export class BrokerLink {
     });
     for (const subscriber of this.subscribers) this.tasks.push(subscriber.run(signal));
     const unsubscribe = broker.onConnection((isConnected) => {
+      if (isConnected && this.unreachable.reason !== undefined) this.options.onReconnected(broker);
       if (isConnected) this.unreachable.clear();
       else this.unreachable.raise("the connection was lost", { broker: this.description });
       this.isConnected = isConnected;

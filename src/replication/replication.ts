@@ -61,6 +61,7 @@ export interface ReplicationOptions
    */
   readonly leftBehind: (reason: string, isTruncated: boolean, event?: EventCode) => string | undefined;
   readonly wasTruncated: BrokerLinkOptions["wasTruncated"];
+  readonly onReconnected: BrokerLinkOptions["onReconnected"];
 }
 
 export class Replication {
@@ -83,7 +84,7 @@ export class Replication {
   private lastActivity: readonly unknown[] = [];
 
   constructor(private readonly options: ReplicationOptions) {
-    const { db, place, runtime, problems, shards, leftBehind, wasTruncated } = options;
+    const { db, place, runtime, problems, shards, leftBehind } = options;
     const { clock, log, random } = runtime;
     const readOnly = options.nodeSettings.readOnly === true;
     const { signal } = this.ended;
@@ -102,7 +103,7 @@ export class Replication {
     const inCommitWindow = this.inCommitWindow = <T>(action: () => T) => windows.run(action);
     const gaps = this.createWorkGaps(commits, windows);
     const isMigrating = () => this.migrations.jobs.isWorking;
-    const link = this.link = new BrokerLink({ runtime, problems, wake, leftBehind, wasTruncated, isMigrating });
+    const link = this.link = new BrokerLink({ ...options, wake, isMigrating });
     const schema = this.schema = new SchemaReplicator({
       ...options,
       readOnly,
