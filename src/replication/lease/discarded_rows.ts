@@ -19,6 +19,8 @@ import { appendDurably } from "../../runtime/atomic_file.ts";
 
 /** The number of rows that are read at a time. */
 const CHUNK_ROWS = 500;
+/** The number of characters that are appended to the overflow file at a time. */
+const CHUNK_LENGTH = 1024 * 1024;
 
 /** A row that has pending entries, described by the first of them. */
 interface ChangedRow {
@@ -86,6 +88,7 @@ export class DiscardedRows {
       return [describeLoss({ ...shape, table: table.name }, { id, time, kind: "rewound", ...nodes, ...sides })];
     });
     this.store(conflicts);
+    for (const { id } of conflicts) if (!this.logged.has(id)) this.overflowed.add(id);
     for (const { id } of rows) this.unexamined.delete(id);
   }
 
@@ -97,16 +100,23 @@ export class DiscardedRows {
     log.delete(seqs);
   }
 
-  store(conflicts: readonly Conflict[]): void {
+  /** Returns the number of rows that were appended to the overflow file. */
+  store(conflicts: Iterable<Conflict>): number {
     this.losers.begin();
-    const lines: string[] = [];
+    const path = join(this.folder, REWOUND_FILE);
+    let [lines, count] = ["", 0];
     for (const conflict of conflicts) {
       if (this.losers.add(conflict)) this.logged.add(conflict.id);
-      else if (!this.overflowed.has(conflict.id)) lines.push(formatLine(conflict));
+      else if (!this.overflowed.has(conflict.id)) {
+        lines += formatLine(conflict);
+        count++;
+      }
+      if (lines.length < CHUNK_LENGTH) continue;
+      appendDurably(path, lines);
+      lines = "";
     }
-    if (lines.length === 0) return;
-    appendDurably(join(this.folder, REWOUND_FILE), lines.join(""));
-    for (const { id } of conflicts) if (!this.logged.has(id)) this.overflowed.add(id);
+    if (lines !== "") appendDurably(path, lines);
+    return count;
   }
 }
 

@@ -31,6 +31,7 @@ import {
   DOUBTFUL_SUFFIX,
   UNCAPTURED_SUFFIX,
 } from "../../sqlite/metadata/conflicts.ts";
+import type { DroppedValues } from "../../sqlite/image/fit_image.ts";
 import { describeLoss, type Loss } from "../apply/losers.ts";
 import { UNKNOWN_ORIGIN } from "../apply/precedence.ts";
 import { TableMapping } from "../apply/table_mapping.ts";
@@ -158,14 +159,27 @@ export class LateWrites {
     this.reject(shape, values === undefined ? createDelete(key) : createUpsert(values), this.installed.nodeId);
   }
 
-  recordLoss(shape: TableShape, { isOwnWinner, isUncaptured, kind, winner, loser, omitted }: ImageLoss): void {
+  recordLoss(shape: TableShape, loss: ImageLoss): void {
+    this.losses.push(this.toConflict(shape, loss));
+    this.lostRows.add(this.nameRow(shape, (loss.loser ?? loss.winner)!));
+  }
+
+  private toConflict(shape: TableShape, loss: ImageLoss): Conflict {
+    const { isOwnWinner, isUncaptured, kind, winner, loser, omitted } = loss;
     const { time, installed: { nodeId } } = this;
     const name = this.nameRow(shape, (loser ?? winner)!);
     const isDoubtful = isOwnWinner && winner === undefined;
     const id = makeUnique(name) + (isUncaptured ? UNCAPTURED_SUFFIX : isDoubtful ? DOUBTFUL_SUFFIX : "");
     const [winnerNode, loserNode] = isOwnWinner ? [nodeId, UNKNOWN_ORIGIN] : [UNKNOWN_ORIGIN, nodeId];
-    this.losses.push(describeLoss(shape, { id, time, kind, winnerNode, loserNode, winner, loser, omitted }));
-    this.lostRows.add(name);
+    return describeLoss(shape, { id, time, kind, winnerNode, loserNode, winner, loser, omitted });
+  }
+
+  /** Reads one row at a time, because a snapshot may have a dropped value in every row of a large table. */
+  private *describeDropped(dropped: readonly DroppedValues[]): Generator<Conflict> {
+    for (const { table, columns, key, readRows } of dropped) {
+      const shape = { ...this.mapping.logs.get(table)!.shape, columns, key, affinities: columns.map(() => "") };
+      for (const loser of readRows()) yield this.toConflict(shape, { kind: "skipped", loser, isOwnWinner: true });
+    }
   }
 
   hasLogged(shape: TableShape, row: readonly SqlValue[]): boolean {
@@ -186,14 +200,14 @@ export class LateWrites {
   }
 
   /** Stores the conflicts, and reports what needs an operator. */
-  finish(): void {
+  finish(dropped: readonly DroppedValues[] = []): void {
     const { context: { events }, discarded, effects: { outdated } } = this;
     const misfits = Array.from(this.misfits.values(), (one) => ({ ...one, id: makeUnique(one.id) }));
-    discarded.store([...misfits, ...this.losses]);
+    const overflowed = discarded.store([...misfits, ...this.losses]) + discarded.store(this.describeDropped(dropped));
     for (const [table, rows] of Map.groupBy(misfits, ({ table }) => table)) {
       events.push(["rowsDoNotFit", { table, rows: rows.length }]);
     }
-    if (discarded.overflowed.size > 0) events.push(["rewindOverflowed", { rows: discarded.overflowed.size }]);
+    if (overflowed > 0) events.push(["rewindOverflowed", { rows: overflowed }]);
     for (const table of outdated) events.push(["localTableOutdated", { table }]);
   }
 }

@@ -31,8 +31,8 @@ import type { ConvertedTable } from "./own_rows.ts";
 export class OwnSchema {
   /** The manifest of the rewritten image. */
   readonly contents: MigrationContents;
+  readonly dropped: readonly DroppedValues[];
   private readonly fitted: readonly FittedTable[];
-  private readonly dropped: readonly DroppedValues[];
   private readonly pending: PendingMigration | undefined;
   private readonly gaps: readonly CaptureGap[];
 
@@ -129,10 +129,6 @@ export class OwnSchema {
       for (const row of fitted.readMisfits(table, installed)) {
         late.rejectRow(logs.get(fitted.name)!.shape, table.keyIndexes.map((index) => row[index]!), row);
       }
-    }
-    for (const { table, columns, key, rows } of this.dropped) {
-      const shape = { ...logs.get(table)!.shape, columns, key, affinities: columns.map(() => "") };
-      for (const loser of rows) late.recordLoss(shape, { kind: "skipped", loser, isOwnWinner: true });
     }
   }
 

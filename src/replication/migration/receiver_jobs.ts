@@ -160,7 +160,7 @@ function writeImage(
   }
   writes.restore(late, patched);
   ownSchema?.restoreRows(late);
-  late.finish();
+  late.finish(ownSchema?.dropped);
   if (contents.unlogged !== undefined) writeUnlogged(db, contents.unlogged, patterns);
   new IdSequences(db).install(installed.captured.values(), installed.names);
   if (installed.usesLease) invalidateUndo(db, installed.captured.values());

@@ -54,7 +54,7 @@ export interface FittedImage extends CopiedTable {
 
 /** The cluster's values in columns that the receiver has dropped. Each row begins with its key. */
 export interface DroppedValues extends Pick<TableShape, "table" | "columns" | "key"> {
-  readonly rows: readonly SqlValue[][];
+  readonly readRows: () => Iterable<SqlValue[]>;
 }
 
 const list = (columns: readonly string[]) => columns.map(id).join();
@@ -77,7 +77,7 @@ export function fitImage<T extends ImageContents>(
   });
   // Two tables may have swapped their names.
   for (const table of tables) table.convert(target);
-  const dropped = tables.flatMap((table) => table.readDroppedValues(schema.encoding));
+  const dropped = tables.flatMap((table) => table.saveDroppedValues(schema.encoding));
   const images = tables.map((table) => table.replaceImage());
   const isUnchanged = ({ name }: CopiedTable) => !kept.has(fold(toApplicationName(name)));
   const copied = [...contents.copied.filter(isUnchanged), ...images.filter((image) => !isPatch(image))];
@@ -202,26 +202,26 @@ export class FittedTable {
     throw new UnsupportedSchemaError(`the rows of table ${local.name} have other keys on this node`);
   }
 
-  /** Returns those that the receiver may not have seen: the captured writes of an image, or all rows of a snapshot. */
-  readDroppedValues(encoding: TextEncoding): DroppedValues[] {
+  /** Saves those that the receiver may not have seen: the captured writes of an image, or all rows of a snapshot. */
+  saveDroppedValues(encoding: TextEncoding): DroppedValues[] {
     const { db, name, image, local, origin } = this;
     const key = local.key.filter((column) => this.findSource(column) !== undefined);
     const kept = new Set([...origin.columns.values(), local.rowid, this.rowid]);
-    const read = (part: "rows" | "updates", among: readonly string[], written?: ReadonlySet<string>) => {
+    const save = (part: "rows" | "updates", among: readonly string[]) => {
       const dropped = among.filter((column) => !kept.has(fold(column)));
       if (dropped.length === 0) return [];
+      const written = isPatch(image) ? undefined : readCapturedKeys(db, origin.table, encoding);
       const values = [...key.map((column) => this.findSource(column)!), ...dropped.map(id)];
       const hasValue = dropped.map((column) => `${id(column)} NOTNULL`).join(" OR ");
-      const select = db.prepare(
-        `SELECT ${exactColumns(values)} FROM ${imageTable(part, image.name)} AS i WHERE ${hasValue}`,
-      );
-      const rows = Iterator.from(select.iterate()).map((row) => readExact(row, 0, values.length, encoding))
-        .filter((row) => written?.has(serializeKey(row.slice(0, key.length), [])) !== false).toArray();
-      return [{ table: name, columns: [...key, ...dropped], key: [...key.keys()], rows }];
+      const saved = this.nameScratch(`dropped_${part}`);
+      db.exec(`CREATE TABLE ${saved} AS SELECT ${values} FROM ${imageTable(part, image.name)} AS i WHERE ${hasValue}`);
+      const readRows = () =>
+        Iterator.from(db.prepare(`SELECT ${exactColumns(values)} FROM ${saved} AS i`).iterate())
+          .map((row) => readExact(row, 0, values.length, encoding))
+          .filter((row) => written?.has(serializeKey(row.slice(0, key.length), [])) !== false);
+      return [{ table: name, columns: [...key, ...dropped], key: [...key.keys()], readRows }];
     };
-    return isPatch(image)
-      ? [...read("rows", image.columns), ...read("updates", image.updated)]
-      : read("rows", image.columns, readCapturedKeys(db, origin.table, encoding));
+    return [...save("rows", image.columns), ...save("updates", isPatch(image) ? image.updated : [])];
   }
 
   private listUpdated({ updated }: PatchedTable): string[] {

@@ -1,5 +1,6 @@
 /** Tests how a node's own schema changes are combined with another node's image or snapshot. */
 import assert from "node:assert/strict";
+import { readFileSync } from "node:fs";
 import { test } from "node:test";
 import { listConflicts } from "../../../src/node/admin/conflicts.ts";
 import { awaitsOwnMigration } from "../../../src/replication/migration/overlap.ts";
@@ -207,3 +208,22 @@ for (const route of ["image", "snapshot"] as const) {
     assert.equal(b.events.find(([code]) => code === "columnValuesUncertain")?.[1].columns, "item.tax");
   });
 }
+
+test("each value of a snapshot's dropped column is in the conflict log or in the overflow file", async () => {
+  const count = 14_000;
+  await using pair = await imagePair(`CREATE TABLE item(id INTEGER PRIMARY KEY, name TEXT, price INT);
+    WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT ${count})
+    INSERT INTO item SELECT i, printf('%0500d', i), 1 FROM n`);
+  const { a, b } = pair;
+  pair.run([a, b], "CREATE INDEX by_price ON item(price); PRAGMA user_version = 2");
+  pair.install(b);
+  pair.run([b], `${rebuild("price INT", "price")}; PRAGMA user_version = 3`);
+  pair.exchange("snapshot");
+  const logged = (await listConflicts(b.dbPath, { limit: count })).map(({ loser }) => loser.row!);
+  const saved = readFileSync(`${b.folder}/rewound.jsonl`, "utf8").match(/.+/g)!.map((line) => JSON.parse(line).row);
+  assert.deepEqual(
+    [...logged, ...saved].map(({ name }) => Number(name)).sort((x, y) => x - y),
+    Array.from({ length: count }, (_, i) => i + 1),
+  );
+  assert.deepEqual(b.events.find(([code]) => code === "rewindOverflowed")?.[1], { rows: saved.length });
+});
