@@ -213,6 +213,18 @@ test("a repeated migration's row is kept once if the cluster has renamed a colum
   await pair.assertRightAfterReturn();
 });
 
+test("inserts that differ only in a dropped column stay apart after a repeated migration, and its value is logged", async () => {
+  await using pair = await startPair();
+  const { server, device, migrate, write } = pair;
+  for (const node of [server, device]) {
+    migrate(node, "CREATE INDEX by_state ON item(state)");
+    write(node, `INSERT INTO item(title) VALUES ('${node.name}')`);
+  }
+  migrate(server, DROP_TITLE);
+  await pair.assertRightAfterReturn();
+  assert.deepEqual(await pair.listLosersAfterReturn("title"), [device.name]);
+});
+
 test("an old file does not repeat the entries that its image has published", async () => {
   await using pair = await startPair();
   const { server, device, write, migrate } = pair;

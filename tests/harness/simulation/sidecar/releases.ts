@@ -92,7 +92,7 @@ class ReleaseBuilder {
   private rebuild(table: string, name: string): void {
     const { release, random, cluster } = this;
     const [isComputed, drops] = [random.below(2) === 0, random.below(3) === 0 && cluster.has("rename")];
-    const dropped = drops
+    const dropped = drops && !this.hasRepeatableInsert(table)
       ? release.schema[table]!.find(({ id, type }) => id !== COUNTER && ["TEXT", FLAG_TYPE].includes(type))
       : undefined;
     const kept = release.schema[table]!.filter((one) => one !== dropped);
@@ -110,6 +110,13 @@ class ReleaseBuilder {
       `ALTER TABLE new_${table} RENAME TO ${table}`,
       ...release.indexes.filter(([indexed]) => indexed === table).map(([, sql]) => sql),
     );
+  }
+
+  /** A node that runs only an earlier release cannot recognize that release's row once the row has lost a column. */
+  private hasRepeatableInsert(table: string): boolean {
+    const { cluster, release } = this;
+    const inserted = cluster.expected.list(table).filter(({ inserter }) => inserter === MIGRATION);
+    return cluster.has("repeat") && inserted.some(({ token }) => token.slice(0, -1) !== release.name);
   }
 
   /** Chooses a value that is equal on all nodes, because any of them may run the statement. */
