@@ -219,7 +219,7 @@ test("each value of a snapshot's dropped column is in the conflict log or in the
   pair.install(b);
   pair.run([b], `${rebuild("price INT", "price")}; PRAGMA user_version = 3`);
   pair.exchange("snapshot");
-  const logged = (await listConflicts(b.dbPath, { limit: count })).map(({ loser }) => loser.row!);
+  const logged = (await listConflicts(b.dbPath, {})).map(({ loser }) => loser.row!);
   const saved = readFileSync(`${b.folder}/rewound.jsonl`, "utf8").match(/.+/g)!.map((line) => JSON.parse(line).row);
   assert.deepEqual(
     [...logged, ...saved].map(({ name }) => Number(name)).sort((x, y) => x - y),
