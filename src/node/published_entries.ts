@@ -16,7 +16,7 @@ import type { ChangeLog } from "../sqlite/changelog/change_log.ts";
 import { deleteAccounts } from "../sqlite/changelog/sum_debts.ts";
 import { OP_WITHDRAWN } from "../sqlite/changelog/update_classifier.ts";
 import { fold } from "../sqlite/driver/quote.ts";
-import { listStrayEdits } from "../sqlite/image/stray_entries.ts";
+import { listStrayEntries } from "../sqlite/image/stray_entries.ts";
 import { type CaptureGap, readGaps } from "../sqlite/metadata/capture_gaps.ts";
 import { readPendingMigration } from "../sqlite/metadata/pending_migration.ts";
 import {
@@ -177,12 +177,10 @@ export class PublishedEntries {
   /** Returns the later entries that must be set aside too, by folded table name. */
   findStray(db: Database, engine: Engine, accepted: OwnAccepted, snapshot: Database): [string, number[]][] {
     const [ends, gaps] = [this.findDoubtful(db, engine, accepted), this.findDoubtfulGaps(db, engine, accepted)];
-    const logs = Array.from(engine.mapping.logs, ([name, log]) => {
+    return Array.from(engine.mapping.logs, ([name, log]) => {
       const gap = gaps.some(({ table }) => table === name) ? engine.applier.uncaptured.getRows(name) : undefined;
-      return [name, { log, end: ends.get(log) ?? 0, gap }] as const;
+      return [name, gap || ends.has(log) ? listStrayEntries(snapshot, log, ends.get(log) ?? 0, gap) : []];
     });
-    const edits = Map.groupBy(listStrayEdits(db, snapshot, new Map(logs)), ({ table }) => table);
-    return Array.from(edits, ([name, all]) => [name, [...new Set(all.flatMap(({ seqs }) => seqs))]]);
   }
 
   /** Deletes the doubtful entries. If the resync is interrupted, the next one keeps all that remain. */

@@ -4,7 +4,6 @@ import type { DatabaseSync } from "node:sqlite";
 import { test } from "node:test";
 import { listConflicts } from "../../src/node/admin/conflicts.ts";
 import { setAlone } from "../../src/state/alone_marker.ts";
-import { listSetAside } from "../../src/state/set_aside.ts";
 import { openApplication } from "../harness/migrating_cluster.ts";
 import { Random } from "../harness/random.ts";
 import { NO_FAULTS } from "../harness/simulation/link.ts";
@@ -429,29 +428,4 @@ test("an old file applies its own image and keeps its writes if its only peer ha
   device.recover();
   await world.run(6 * SETTLE_MS);
   assert.deepEqual(device.column("SELECT label || title FROM item WHERE code = 'a'"), ["Anew"]);
-});
-
-test("an old file sets a new child aside if its parent's ID now belongs to another record", async () => {
-  await using pair = await startPair(`${CREATE}; CREATE TABLE note(code TEXT PRIMARY KEY, item INT REFERENCES item)`);
-  const { server, device, write } = pair;
-  const { world } = server;
-  write(server, insertMany("server"));
-  write(device, insertMany("device"));
-  saveDisk(device);
-  await pair.assertRightAfterReturn();
-  const moved = device.column("SELECT code FROM item JOIN __marmot__renumbered ON id = new_id");
-  assert.ok(moved.length > 0 && moved.length < 270);
-  const unmoved = device.column("SELECT code FROM item WHERE code NOT GLOB 'server*' ORDER BY code")
-    .filter((code) => !moved.includes(code));
-  restoreDisk(device, "current");
-  world.stream.purge(world.stream.end);
-  device.start();
-  while (!device.alive!.started) await world.run(1);
-  device.app.exec("INSERT INTO note SELECT code, id FROM item");
-  await pair.assertRightAfterReturn();
-  for (const node of [server, device]) {
-    assert.deepEqual(node.column("SELECT code FROM note ORDER BY code"), unmoved);
-    assert.deepEqual(node.column("SELECT item.code FROM note JOIN item ON id = item ORDER BY note.code"), unmoved);
-  }
-  assert.equal(listSetAside(`${device.path}-marmot`).length, 1);
 });

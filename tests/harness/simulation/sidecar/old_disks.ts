@@ -2,7 +2,6 @@
 import { copyFileSync, cpSync, existsSync, renameSync, rmSync } from "node:fs";
 import type { Contents, ExpectedRow } from "./expected.ts";
 import type { Sidecar } from "./node.ts";
-import { PARENT } from "./schema.ts";
 
 const locateCopy = ({ path }: Sidecar) => `${path}.saved`;
 
@@ -13,7 +12,7 @@ const savedContradictions = new WeakSet<Sidecar>();
 
 /**
  * Tracks the writes that a restored node may leave in a kept copy: edits of the old file's pending inserts, whose IDs may
- * have changed since, references to them, and writes from before a start that the node cannot tell from another restore.
+ * have changed since, and writes from before a start that the node cannot tell from another restore.
  */
 export class RestoredFile {
   private readonly doubtful: Set<string>;
@@ -43,10 +42,8 @@ export class RestoredFile {
   }
 
   /** Returns the copies that the node's status reports, if the row is in doubt. */
-  listCopies({ token, cells, inserter }: ExpectedRow): Contents[] {
-    const { writer = inserter, allowed = [] } = cells.get(PARENT) ?? {};
-    const isNewReference = writer === this.node.name && allowed.some((parent) => this.inserts.includes(String(parent)));
-    if (!this.doubtful.has(token) && !isNewReference) return [];
+  listCopies({ token }: ExpectedRow): Contents[] {
+    if (!this.doubtful.has(token)) return [];
     return [...this.copies].flatMap(([path, copy]) => this.node.namesCopy(path) ? copy : []);
   }
 }
