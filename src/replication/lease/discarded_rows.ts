@@ -120,11 +120,12 @@ export class DiscardedRows {
   }
 }
 
-/** Formats a discarded row, or the key of a discarded deletion, as a line of JSON. Large integers become strings. */
+/** Formats a discarded row, or the key of a discarded deletion, as JSON. Large integers and infinities become strings. */
 function formatLine({ id, table, winner, loser }: Conflict): string {
   const { columns, key, changes: [change] } = (loser ?? winner)!;
   const indexes = loser === undefined ? key : [...columns.keys()];
   const row = Object.fromEntries(indexes.map((index) => [columns[index], toDisplayValue(change!.values[index]!)]));
   const line = { id, table, deleted: loser === undefined, row };
-  return `${JSON.stringify(line, (_, value) => typeof value === "bigint" ? String(value) : value)}\n`;
+  const isTooLarge = (value: unknown) => typeof value === "bigint" || value === Infinity || value === -Infinity;
+  return `${JSON.stringify(line, (_, value) => isTooLarge(value) ? String(value) : value)}\n`;
 }

@@ -206,17 +206,21 @@ export class FittedTable {
   saveDroppedValues(encoding: TextEncoding): DroppedValues[] {
     const { db, name, image, local, origin } = this;
     const key = local.key.filter((column) => this.findSource(column) !== undefined);
-    const kept = new Set([...origin.columns.values(), local.rowid, this.rowid]);
+    const declared = this.affinities.filter(([, table]) => table === origin.table).map(([, , column]) => column);
+    // A dropped column may have had one of the rowid's names.
+    const rowids = [local.rowid, this.rowid].filter((one) => one && (key.includes(one) || !declared.includes(one)));
+    const kept = new Set([...origin.columns.values(), ...rowids]);
     const save = (part: "rows" | "updates", among: readonly string[]) => {
       const dropped = among.filter((column) => !kept.has(fold(column)));
       if (dropped.length === 0) return [];
       const written = isPatch(image) ? undefined : readCapturedKeys(db, origin.table, encoding);
       const values = [...key.map((column) => this.findSource(column)!), ...dropped.map(id)];
       const hasValue = dropped.map((column) => `${id(column)} NOTNULL`).join(" OR ");
-      const saved = this.nameScratch(`dropped_${part}`);
-      db.exec(`CREATE TABLE ${saved} AS SELECT ${values} FROM ${imageTable(part, image.name)} AS i WHERE ${hasValue}`);
+      const [saved, columns] = [this.nameScratch(`dropped_${part}`), values.map((_, i) => `c${i}`)];
+      db.exec(`CREATE TABLE ${saved}(${columns});
+        INSERT INTO ${saved} SELECT ${values} FROM ${imageTable(part, image.name)} AS i WHERE ${hasValue}`);
       const readRows = () =>
-        Iterator.from(db.prepare(`SELECT ${exactColumns(values)} FROM ${saved} AS i`).iterate())
+        Iterator.from(db.prepare(`SELECT ${exactColumns(columns)} FROM ${saved}`).iterate())
           .map((row) => readExact(row, 0, values.length, encoding))
           .filter((row) => written?.has(serializeKey(row.slice(0, key.length), [])) !== false);
       return [{ table: name, columns: [...key, ...dropped], key: [...key.keys()], readRows }];

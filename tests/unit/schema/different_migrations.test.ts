@@ -211,9 +211,9 @@ for (const route of ["image", "snapshot"] as const) {
 
 test("each value of a snapshot's dropped column is in the conflict log or in the overflow file", async () => {
   const count = 14_000;
-  await using pair = await imagePair(`CREATE TABLE item(id INTEGER PRIMARY KEY, name TEXT, price INT);
+  await using pair = await imagePair(`CREATE TABLE item(id INTEGER PRIMARY KEY, name TEXT, price INT, most REAL);
     WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT ${count})
-    INSERT INTO item SELECT i, printf('%0500d', i), 1 FROM n`);
+    INSERT INTO item SELECT i, printf('%0500d', i), 1, 9e999 FROM n`);
   const { a, b } = pair;
   pair.run([a, b], "CREATE INDEX by_price ON item(price); PRAGMA user_version = 2");
   pair.install(b);
@@ -226,4 +226,18 @@ test("each value of a snapshot's dropped column is in the conflict log or in the
     Array.from({ length: count }, (_, i) => i + 1),
   );
   assert.deepEqual(b.events.find(([code]) => code === "rewindOverflowed")?.[1], { rows: saved.length });
+  assert.equal(saved[0].most, "Infinity");
 });
+
+for (const column of ["rowid", "true"]) {
+  test(`the values of a dropped column named ${column} are logged`, async () => {
+    await using pair = await imagePair(`CREATE TABLE item(id INTEGER PRIMARY KEY, "${column}" TEXT, price INT);
+      INSERT INTO item VALUES (1, 'tea', 5)`);
+    const { a, b } = pair;
+    pair.run([a, b], "CREATE INDEX by_price ON item(price); PRAGMA user_version = 2");
+    pair.install(b);
+    pair.run([b], `${rebuild("price INT", "price")}; PRAGMA user_version = 3`);
+    pair.exchange("snapshot");
+    assert.deepEqual((await listConflicts(b.dbPath, {})).map(({ loser }) => loser.row![column]), ["tea"]);
+  });
+}
