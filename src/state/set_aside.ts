@@ -36,6 +36,7 @@ export function listSetAside(folder: string): Problem[] {
     const copy = join(folder, line);
     const since = statSync(copy, { throwIfNoEntry: false })?.mtime.toISOString();
     const reason = `pending changes were set aside, so some writes may be only in ${copy}. ` +
+      "If `marmot conflicts` lists renumbered rows, a write before the resync may refer to their old IDs. " +
       "Copy back what is missing (see docs/operate/recover.md), and then move or delete that file";
     return since
       ? { subject: "node", name: null, reason, code: "changes_set_aside", since, times: 1, stands: false }

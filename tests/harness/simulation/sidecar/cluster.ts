@@ -216,7 +216,7 @@ export class SidecarCluster implements Surroundings {
       const differences = expected.listDifferences(
         contents[0]!,
         (row) => nodes[0]!.hasConflict(row),
-        (row) => nodes.flatMap(({ restored }) => restored?.listCopies(row) ?? []),
+        (row, column) => nodes.flatMap(({ restored }) => restored?.listCopies(row, column) ?? []),
       );
       return [...differences, ...this.ledger.listSilentLosses(contents[0]!)];
     }

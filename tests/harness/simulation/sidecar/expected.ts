@@ -52,7 +52,7 @@ export class ExpectedRow {
     const values = copy.get(this.table)?.find(({ token }) => token === this.token);
     if (values === undefined) return this.deletion !== undefined;
     if (column === undefined) return this.deletion === undefined && this.inserter !== undefined;
-    const { allowed, writer } = this.cells.get(column)!;
+    const { allowed, writer = column === PARENT ? this.inserter : undefined } = this.cells.get(column)!;
     return writer !== undefined && allowed.includes(values[column]!);
   }
 
@@ -138,14 +138,13 @@ export class Expected {
   listDifferences(
     contents: Contents,
     isLogged: (row: ExpectedRow) => boolean,
-    listCopies: (row: ExpectedRow) => Contents[],
+    listCopies: (row: ExpectedRow, column?: string) => Contents[],
   ): string[] {
     const found = Map.groupBy([...contents.values()].flat(), ({ token }) => String(token));
     const compare = (row: ExpectedRow) =>
       this.compareRow(row, found.get(row.token) ?? []).flatMap(([difference, isExcused, column]) => {
-        if ((found.get(row.token)?.length ?? 0) < 2 && listCopies(row).some((copy) => row.isKeptIn(copy, column))) {
-          return [];
-        }
+        const isInCopy = listCopies(row, column).some((copy) => row.isKeptIn(copy, column));
+        if ((found.get(row.token)?.length ?? 0) < 2 && isInCopy) return [];
         if (!isExcused && !this.mayBeDiscarded(row, column)) return difference;
         return isLogged(row) ? [] : `not logged: ${difference}`;
       });

@@ -2,6 +2,7 @@
 import { copyFileSync, cpSync, existsSync, renameSync, rmSync } from "node:fs";
 import type { Contents, ExpectedRow } from "./expected.ts";
 import type { Sidecar } from "./node.ts";
+import { PARENT } from "./schema.ts";
 
 const locateCopy = ({ path }: Sidecar) => `${path}.saved`;
 
@@ -41,9 +42,12 @@ export class RestoredFile {
     if (this.doubtful.size > 0) this.copies.set(path, this.node.readContents());
   }
 
-  /** Returns the copies that the node's status reports, if the row is in doubt. */
-  listCopies({ token }: ExpectedRow): Contents[] {
-    if (!this.doubtful.has(token)) return [];
+  /** Returns the copies that the node's status reports, if the row or its new reference is in doubt. */
+  listCopies({ token, cells, inserter }: ExpectedRow, column?: string): Contents[] {
+    const { writer = inserter, allowed = [] } = cells.get(PARENT) ?? {};
+    const isNewReference = column === PARENT && writer === this.node.name &&
+      allowed.some((parent) => this.inserts.includes(String(parent)));
+    if (!this.doubtful.has(token) && !isNewReference) return [];
     return [...this.copies].flatMap(([path, copy]) => this.node.namesCopy(path) ? copy : []);
   }
 }
