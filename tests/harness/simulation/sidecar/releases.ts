@@ -19,6 +19,7 @@ import {
 export class Release {
   readonly statements: string[] = [];
   readonly rebuilt: string[] = [];
+  insertsRow = false;
   /** The nodes that have run it. */
   readonly runners = new Set<Sidecar>();
   /** For each added column, what it computes for a row. */
@@ -131,22 +132,14 @@ class ReleaseBuilder {
     const text = this.release.schema[table]!.find(({ id }) => id === "text")!;
     this.release.statements.push(`UPDATE ${table} SET ${text.name} = '${name}' WHERE token = '${row.token}'`);
     // The node first runs the releases that it lacks, and each may remove the triggers.
-    const releases = [...this.cluster.releases.slice(this.node.version + 1), this.release];
+    const releases = [...listMissingReleases(this.node), this.release];
     const isRebuilt = releases.some(({ rebuilt }) => rebuilt.includes(table));
     row.set("text", name, this.node.name, isRebuilt || !this.node.isCaptured(table));
   }
 
-  /** A rebuild resets the counter. A row that then takes a deleted row's ID is doubled by a node that repeats the step. */
-  private mayReuseId(): boolean {
-    const { cluster, node, release } = this;
-    if (!cluster.has("repeat") || (!release.rebuilt.includes("post") && node.isCaptured("post"))) return false;
-    const [next] = node.column("SELECT ifnull(max(id), 0) + 1 FROM post");
-    return cluster.nodes.flatMap((other) => other.column(`SELECT token FROM post WHERE id = ${next}`))
-      .some((token) => cluster.expected.rows.get(String(token))?.deletion !== undefined);
-  }
-
   private insertRow(name: string): void {
-    if (this.mayReuseId()) return;
+    if (mayReuseId(this.node, [...listMissingReleases(this.node), this.release])) return;
+    this.release.insertsRow = true;
     const columns = this.release.schema.post!.filter(({ id }) => id !== "id");
     const text = columns.find(({ id }) => id === "text")!;
     this.release.statements.push(`INSERT INTO post(token, ${text.name}) VALUES ('${name}', 'seeded')`);
@@ -180,10 +173,27 @@ class ReleaseBuilder {
 /** The inserter of a row that a migration has added. */
 export const MIGRATION = "a migration";
 
+const listMissingReleases = (node: Sidecar) => node.world.releases.slice(node.version + 1);
+
+/** A rebuild resets the counter. A row that then takes a deleted row's ID is doubled if two nodes run its migration. */
+function mayReuseId(node: Sidecar, releases: readonly Release[]): boolean {
+  const { world: cluster } = node;
+  const keepsCounter = node.isCaptured("post") && !releases.some(({ rebuilt }) => rebuilt.includes("post"));
+  if (!cluster.has("repeat") || keepsCounter) return false;
+  const [next] = node.column("SELECT ifnull(max(id), 0) + 1 FROM post");
+  return cluster.nodes.flatMap((other) => other.column(`SELECT token FROM post WHERE id = ${next}`))
+    .some((token) => cluster.expected.rows.get(String(token))?.deletion !== undefined);
+}
+
+function mayDoubleRow(node: Sidecar): boolean {
+  const missing = listMissingReleases(node);
+  return missing.some(({ insertsRow }) => insertsRow) && mayReuseId(node, missing);
+}
+
 /** Creates a release, and runs it on the node. */
 export function deployRelease(node: Sidecar, random: Random, name: string): void {
   const { world: cluster } = node;
-  if (cluster.hasManualDdl || cluster.brokerDisk.holdsMigrations || node.isOutdated) return;
+  if (cluster.hasManualDdl || cluster.brokerDisk.holdsMigrations || node.isOutdated || mayDoubleRow(node)) return;
   const unsettled = cluster.releases.slice(cluster.settledReleases);
   const isRepeated = unsettled.some(({ runners }) => runners.size > 1) || node.version < cluster.releases.length - 1;
   if (isRepeated && !(cluster.has("repeat") && cluster.has("ahead"))) return;
@@ -197,7 +207,7 @@ export function deployRelease(node: Sidecar, random: Random, name: string): void
 export function upgrade(preferred: Sidecar): void {
   const { world: cluster } = preferred;
   const node = [preferred, ...cluster.nodes].find(({ version }) => version < cluster.releases.length - 1) ?? preferred;
-  if (node.isOutdated) return;
+  if (node.isOutdated || mayDoubleRow(node)) return;
   const isSingle = cluster.releases.length - cluster.settledReleases === 1;
   if (cluster.has("repeat") && (isSingle || cluster.has("ahead"))) runMissingReleases(node);
 }
@@ -221,7 +231,7 @@ export function contradict({ world: cluster }: Sidecar, random: Random, step: nu
 
 function runMissingReleases(node: Sidecar): void {
   const { world: cluster, app } = node;
-  for (const { name, statements, rebuilt, runners, fills } of cluster.releases.slice(node.version + 1)) {
+  for (const { name, statements, rebuilt, runners, fills } of listMissingReleases(node)) {
     cluster.tell(node.name, runners.size > 0 ? `repeats ${name}` : `migrates to ${name}: ${statements.join("; ")}`);
     cluster.counters.add(runners.size > 0 ? "migrations repeated" : "migrations");
     const body = [HISTORY_SQL, ...statements, `INSERT INTO schema_migrations VALUES ('${name}')`].join(";");
