@@ -28,6 +28,8 @@ export class ExpectedRow {
   isLateChild = false;
   /** True if neither an entry nor a generated ID shows that it is new. */
   isUntraceable = false;
+  /** The nodes that have edited a column that their triggers lack. That looks like an edit of all such columns. */
+  readonly unloggedWriters = new Set<string>();
   /** Its values on a disk that was restored in this round. They may equal later ones by chance. */
   restored: Values | undefined;
 
@@ -196,8 +198,9 @@ export class Expected {
           runners.size > 1 && [column, value].some((step) => String(step).slice(0, -1) === name)
         );
       const isAhead = isRebuiltBesideImage && this.laterReleases.length > 0;
+      const isBesideEdit = writer !== undefined && row.unloggedWriters.values().some((other) => other !== writer);
       const mayLose = (isUncaptured && (mayLoseUncaptured || isAhead)) || isRepeatedLater ||
-        (this.filledTwice.has(column) && (isUncaptured || isLateRow));
+        (this.filledTwice.has(column) && (isUncaptured || isLateRow || isBesideEdit));
       return [[difference, mayLose && [...former, MISSING_PARENT].includes(value), column]];
     });
   }

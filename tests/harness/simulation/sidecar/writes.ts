@@ -169,6 +169,7 @@ class Write {
     const assignments = changes.map(([{ id, name }, value]) => `${name} = ${valueSql(id, value)}`);
     this.run(row.table, `UPDATE ${row.table} SET ${assignments.join(", ")} WHERE token = '${row.token}'`);
     for (const [{ id }, value] of changes) row.set(id, value, this.node.name, !this.node.isCaptured(row.table));
+    if (changes.some(([{ name }]) => !this.node.isCaptured(row.table, name))) row.unloggedWriters.add(this.node.name);
   }
 
   private moveUniqueValue(): void {
