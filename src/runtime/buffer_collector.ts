@@ -9,10 +9,12 @@ import { hasLittleMemory } from "./memory_limit.ts";
 
 const COLLECT_AFTER_BYTES = 2 * 2 ** 20;
 /** Only a full collection frees a buffer that has survived two minor ones. V8 itself lets 64 MB of them accumulate. */
-const MAX_SURVIVING_BYTES = 12 * 2 ** 20;
+const MAX_SURVIVING_BYTES = 6 * 2 ** 20;
 const LARGE_TRANSFER_BYTES = 16 * 2 ** 20;
 /** A transfer has ended after this many checks without a collection. */
 const QUIET_CHECKS = 15;
+/** No other collection shrinks the young generation. It takes about 200 ms, so ordinary traffic must not cause it. */
+const COMPACTION = { type: "major", flavor: "last-resort" } as const;
 
 const v8 = globalThis as { gc?: (options: { type: "minor" | "major"; flavor?: "last-resort" }) => void };
 
@@ -26,11 +28,14 @@ let quietChecks = 0;
 export function collectBuffers(bytes: number): void {
   uncollectedBytes += bytes;
   if (uncollectedBytes < COLLECT_AFTER_BYTES) return;
+  const hasBecomeLarge = transferBytes < LARGE_TRANSFER_BYTES &&
+    transferBytes + uncollectedBytes >= LARGE_TRANSFER_BYTES;
   transferBytes += uncollectedBytes;
   uncollectedBytes = quietChecks = 0;
   if (v8.gc === undefined) return;
   v8.gc({ type: "minor" });
   if (!hasLittleMemory()) return;
+  if (hasBecomeLarge) v8.gc(COMPACTION);
   const { external } = process.memoryUsage();
   liveBufferBytes = Math.min(liveBufferBytes, external);
   if (external - liveBufferBytes < MAX_SURVIVING_BYTES) return;
@@ -38,12 +43,9 @@ export function collectBuffers(bytes: number): void {
   liveBufferBytes = process.memoryUsage().external;
 }
 
-/**
- * Compacts this thread's heap once a large transfer has ended. Call it about once a second. No other kind of collection
- * shrinks the young generation, but this one takes about 200 ms, so ordinary traffic must not cause it.
- */
+/** Compacts this thread's heap once a large transfer has ended. Call it about once a second. */
 export function shrinkHeapAfterTransfer(): void {
   if (++quietChecks !== QUIET_CHECKS) return;
-  if (transferBytes >= LARGE_TRANSFER_BYTES) v8.gc?.({ type: "major", flavor: "last-resort" });
+  if (transferBytes >= LARGE_TRANSFER_BYTES) v8.gc?.(COMPACTION);
   transferBytes = 0;
 }
