@@ -5,6 +5,7 @@ import { mkdir, writeFile } from "node:fs/promises";
 import { join } from "node:path";
 import { test as plainTest } from "node:test";
 import { connectBroker, startNode, systemRuntime } from "../../mod.ts";
+import { EXIT } from "../../src/core/errors.ts";
 import { renderMetrics } from "../../src/http/metrics.ts";
 import { parsePosition } from "../../src/state/position.ts";
 import { readStatus } from "../../src/state/status.ts";
@@ -75,6 +76,22 @@ test("marmot wait returns only after the node has reached the given position", a
   const stopped = wait(a, "--nodes", "all", "--timeout", "1s");
   assert.match((await wait(b, position.replace(/\d+$/, "99999"))).stderr, /Marmot is not running on/);
   assert.match((await stopped).stderr, /b\.db has been stopped since/);
+});
+
+test("marmot wait --nodes all outlasts a broker outage within its timeout", async ({ a, server }) => {
+  const wait = (timeout: string) =>
+    runProgram([...marmotCommand(), "wait", a.path, "--nodes", "all", "--timeout", timeout]);
+  assert.equal((await wait("60s")).code, 0);
+  await server!.kill();
+  const waiting = wait("60s");
+  // The second of these starts later than that command, which has therefore met the outage too.
+  for (const timeout of ["1s", "3s"]) {
+    const expired = await wait(timeout);
+    assert.equal(expired.code, EXIT.broker, expired.stderr);
+  }
+  await server!.restart();
+  const { code, stderr } = await waiting;
+  assert.equal(code, 0, stderr);
 });
 
 test("the library's change feed yields changes from other nodes until the node stops", async ({ a, b, server }) => {

@@ -1,5 +1,7 @@
 /** `marmot wait`: waits until one node's writes are published, or visible on another node or on all nodes. */
 import { parseDuration } from "../../config/value_parsers.ts";
+import { retryBroker } from "../../core/retry.ts";
+import { findDatabase, isRunning } from "../../state/data_directory.ts";
 import { waitFailedError } from "../../state/position.ts";
 import { waitForSite } from "../../state/site_position.ts";
 import { describeLaggingNodes } from "../../cluster/node_directory.ts";
@@ -38,13 +40,16 @@ export async function wait(context: CommandContext, { position, nodes, timeout }
   const deadline = clock.now() + timeoutMs;
   const { text, parts } = await waitForSite(dbPath, position, { clock, log, timeoutMs, signal });
   for (const target of nodes === "all" ? parts : []) {
-    await withBroker(withDatabasePath(context, target.dbPath), async (broker) => {
-      for (;; await clock.sleep(POLL_INTERVAL_MS, signal)) {
-        const behind = await describeLaggingNodes(broker, target.sequences, context.runtime, signal);
-        if (behind.length === 0) return;
-        if (clock.now() > deadline) throw waitFailedError(behind.join("; "));
-      }
-    });
+    const poll = () =>
+      withBroker(withDatabasePath(context, target.dbPath), async (broker) => {
+        for (;; await clock.sleep(POLL_INTERVAL_MS, signal)) {
+          const behind = await describeLaggingNodes(broker, target.sequences, context.runtime, signal);
+          if (behind.length === 0) return;
+          if (clock.now() > deadline) throw waitFailedError(behind.join("; "));
+        }
+      });
+    // A busy broker can miss a request, but the embedded broker of a stopped node will not return.
+    await retryBroker(poll, clock, signal, isRunning(findDatabase(dbPath, false)) ? deadline - clock.now() : 0);
   }
   return { text, json: { position: text } };
 }
