@@ -162,6 +162,9 @@ export class FittedTable {
     this.rowid = findRowidAlias({ db }, local.name);
     if (this.rowid !== undefined && image.columns.includes(this.rowid)) info.push([this.rowid, 0n]);
     this.columns = info.map(([column]) => String(column));
+    // SQLite renames such a column in a subquery and in CREATE TABLE AS.
+    const reserved = this.columns.find((column) => ["true", "false"].includes(fold(column)));
+    if (reserved) throw new UnsupportedSchemaError(`table ${local.name} differs, and has a column named ${reserved}`);
     this.added = this.columns.filter((column) => this.findSource(column) === undefined);
     const fills = buildFillValues(local, () => false);
     const listValues = (prefersLocal: boolean) =>

@@ -157,8 +157,9 @@ export class IdMoves {
     if (table?.assignedKey && fold(table.key[0]!) === column) {
       // The triggers that maintain a search index rarely expect an update of the ID.
       const values = table.columns.map((one) => fold(one) === column ? "marmot_to" : id(one));
-      sql = `CREATE TABLE ${MOVED_ROWS} AS SELECT marmot_from, marmot_to,
-          ${table.columns.map((one) => `+t.${id(one)} AS ${id(one)}`).join()} FROM ${rows}, ${MOVES} WHERE ${isMoved};
+      const saved = ["marmot_from", "marmot_to", ...table.columns.map(id)];
+      sql = `CREATE TABLE ${MOVED_ROWS}(${saved});
+        INSERT INTO ${MOVED_ROWS} SELECT ${saved} FROM ${rows}, ${MOVES} WHERE ${isMoved};
         DELETE FROM ${rows} WHERE ${id(column)} IN (SELECT marmot_from FROM ${MOVED_ROWS});
         INSERT INTO main.${id(name)}(${table.columns.map(id).join()}) SELECT ${values.join()} FROM ${MOVED_ROWS};
         DROP TABLE ${MOVED_ROWS}`;
