@@ -4,6 +4,7 @@ import { EXIT, MarmotError } from "../core/errors.ts";
 import type { ArrivedChange, ArrivedTransaction, ColumnValue } from "../node/change_feed.ts";
 import type { Node } from "../node/node.ts";
 import { bytesToHex } from "../wire/bytes.ts";
+import { toJsonValue } from "../wire/change.ts";
 
 /** Proxies and Bun close connections that are idle for too long. */
 const HEARTBEAT_INTERVAL_MS = 5_000;
@@ -96,8 +97,7 @@ function* formatRecord(record: ArrivedChange["row"]): Generator<string> {
 }
 
 function* formatValue(value: ColumnValue): Generator<string> {
-  if (value === null || typeof value === "number") return yield JSON.stringify(value);
-  if (typeof value === "bigint") return yield `"${value}"`;
+  if (typeof value !== "string" && !(value instanceof Uint8Array)) return yield JSON.stringify(toJsonValue(value));
   const isText = typeof value === "string";
   yield isText ? '"' : '{"hex":"';
   for (let start = 0; start < value.length; start += SLICE_LENGTH) {

@@ -32,6 +32,11 @@ export function toDisplayValue(value: SqlValue): unknown {
   return typeof value === "bigint" && Number.isSafeInteger(Number(value)) ? Number(value) : value;
 }
 
+/** Converts the numbers that JSON cannot represent to strings. An infinity would otherwise become null. */
+export function toJsonValue(value: unknown): unknown {
+  return typeof value === "bigint" || value === Infinity || value === -Infinity ? String(value) : value;
+}
+
 /** Returns true if two values have the same storage class and the same bytes. */
 export function isIdenticalValue(a: SqlValue, b: SqlValue): boolean {
   if (a instanceof SqlText) return b instanceof SqlText && sameBytes(a.bytes, b.bytes);

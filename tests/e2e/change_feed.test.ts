@@ -75,7 +75,7 @@ test("streams remote transactions whole, with their rows, and resumes after a cr
     assert.deepEqual(JSON.parse(await feed.readUntil("\n")).changes, []);
     await a.app.run("INSERT INTO notes VALUES (7, 'own', NULL)");
     await b.app.script(
-      "BEGIN; INSERT INTO notes VALUES (1, x'00ff', 's'), (2, 9007199254740993, NULL); " +
+      "BEGIN; INSERT INTO notes VALUES (1, x'00ff', 's'), (2, 9007199254740993, NULL), (9, -9e999, NULL); " +
         "INSERT INTO tags VALUES (1, 'new'); COMMIT",
     );
     last = await feed.next();
@@ -83,6 +83,7 @@ test("streams remote transactions whole, with their rows, and resumes after a cr
     assert.deepEqual(last.changes.toSorted((x, y) => x.table < y.table ? -1 : 1), [
       { table: "notes", key: { id: 1 }, row: { id: 1, body: { hex: "00ff" }, slug: "s" } },
       { table: "notes", key: { id: 2 }, row: { id: 2, body: "9007199254740993", slug: null } },
+      { table: "notes", key: { id: 9 }, row: { id: 9, body: "-Infinity", slug: null } },
       { table: "tags", key: { note: 1, tag: "new" }, row: { note: 1, tag: "new" } },
     ]);
 

@@ -2,12 +2,14 @@
 import { formatCount } from "../../core/format.ts";
 import { formatConflicts } from "../../node/admin/conflict_format.ts";
 import {
+  type ConflictSide,
   dismissConflicts,
   listConflicts,
   readDroppedConflictCount,
   restoreConflicts,
 } from "../../node/admin/conflicts.ts";
 import { describeDroppedConflicts } from "../../state/status.ts";
+import { toJsonValue } from "../../wire/change.ts";
 import { parseTimeArgument } from "./timestamps.ts";
 import type { Report } from "./output.ts";
 import type { CommandContext } from "./context.ts";
@@ -38,8 +40,14 @@ export async function conflicts(
   }
   const found = await listConflicts(dbPath, filter);
   const text = formatConflicts(found, { all, dbPath });
+  const json = found.map((one) => ({ ...one, winner: toJsonSide(one.winner), loser: toJsonSide(one.loser) }));
   const dropped = readDroppedConflictCount(dbPath);
-  if (dropped === 0) return { text, json: found };
+  if (dropped === 0) return { text, json };
   const warning = `Not listed: ${describeDroppedConflicts(dropped)}.`;
-  return { text: `${text}\n${warning}`, json: found, jsonWarning: `# ${warning}` };
+  return { text: `${text}\n${warning}`, json, jsonWarning: `# ${warning}` };
+}
+
+function toJsonSide({ node, row }: ConflictSide): ConflictSide {
+  const entries = row && Object.entries(row).map(([column, value]) => [column, toJsonValue(value)]);
+  return { node, row: entries && Object.fromEntries(entries) };
 }

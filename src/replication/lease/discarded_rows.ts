@@ -8,7 +8,7 @@ import { fold } from "../../sqlite/driver/quote.ts";
 import type { Conflict } from "../../sqlite/metadata/conflicts.ts";
 import { readPositions } from "../../sqlite/metadata/cursors.ts";
 import { REWOUND_FILE } from "../../state/set_aside.ts";
-import { OP_INSERT, type SqlValue, toDisplayValue, type Values } from "../../wire/change.ts";
+import { OP_INSERT, type SqlValue, toDisplayValue, toJsonValue, type Values } from "../../wire/change.ts";
 import { serializeKey } from "../../wire/row_key.ts";
 import { assertNoSilentLoss, describeLoss, Losers } from "../apply/losers.ts";
 import type { TableMapping } from "../apply/table_mapping.ts";
@@ -120,12 +120,11 @@ export class DiscardedRows {
   }
 }
 
-/** Formats a discarded row, or the key of a discarded deletion, as JSON. Large integers and infinities become strings. */
+/** Formats a discarded row, or the key of a discarded deletion, as JSON. */
 function formatLine({ id, table, winner, loser }: Conflict): string {
   const { columns, key, changes: [change] } = (loser ?? winner)!;
   const indexes = loser === undefined ? key : [...columns.keys()];
   const row = Object.fromEntries(indexes.map((index) => [columns[index], toDisplayValue(change!.values[index]!)]));
   const line = { id, table, deleted: loser === undefined, row };
-  const isTooLarge = (value: unknown) => typeof value === "bigint" || value === Infinity || value === -Infinity;
-  return `${JSON.stringify(line, (_, value) => isTooLarge(value) ? String(value) : value)}\n`;
+  return `${JSON.stringify(line, (_, value) => toJsonValue(value))}\n`;
 }

@@ -2,6 +2,8 @@
 import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
 import { test } from "node:test";
+import { conflicts } from "../../../src/cli/commands/conflicts.ts";
+import type { CommandContext } from "../../../src/cli/commands/context.ts";
 import { listConflicts } from "../../../src/node/admin/conflicts.ts";
 import { awaitsOwnMigration } from "../../../src/replication/migration/overlap.ts";
 import { SAMPLED_ROWS } from "../../../src/replication/migration/own_rows.ts";
@@ -227,6 +229,9 @@ test("each value of a snapshot's dropped column is in the conflict log or in the
   );
   assert.deepEqual(b.events.find(([code]) => code === "rewindOverflowed")?.[1], { rows: saved.length });
   assert.equal(saved[0].most, "Infinity");
+  const request = { table: undefined, since: undefined, restore: [], dismiss: [], all: false };
+  const { json } = await conflicts({ dbPath: b.dbPath } as CommandContext, request);
+  assert.deepEqual([logged[0]!.most, JSON.parse(JSON.stringify(json))[0].loser.row.most], [Infinity, "Infinity"]);
 });
 
 for (const column of ["rowid", "true"]) {
