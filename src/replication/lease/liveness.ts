@@ -162,6 +162,8 @@ export class HolderWatch {
     const end = this.options.runtime.clock.now();
     this.roundTripMs = Math.min(this.roundTripMs, end - start);
     const wasSlow = end - start > SLOW_PROBE_ROUND_TRIPS * this.roundTripMs + SLOW_PROBE_MS;
+    // The first probe cannot tell a new heartbeat from an old one, so its delay is no silence of the holder.
+    if (this.heartbeat === undefined) this.listeningSince = Math.max(this.listeningSince, start - SHARED_TIMES.probeMs);
     if (wasSlow) this.recordOutage(end);
     const [ticket, stamp, locked] = (value ?? "").split(" ").map(Number);
     this.mayBeLocked = this.holder.use === "command" && ticket === this.holder.ticket && locked === 1;

@@ -175,6 +175,22 @@ test("a silent holder has 15 seconds during a locked command, and 3 seconds with
   assert.equal(await measureSilence(true, false), 3_000);
 });
 
+test("a waiter that stalls before its first probe revokes only a holder that then stays silent", async () => {
+  const watchAfterStall = async (isAlive: boolean) => {
+    const [time, base] = [{ now: 0 }, memoryBroker(new MemoryStream("changes-1"))];
+    const change = () => Promise.resolve(`1 ${isAlive ? Math.floor(time.now / 1_000) * 1_000 : 0}`);
+    const options = { runtime: createRuntime(time), wake() {} };
+    const watch = new HolderWatch({ origin: "a", ticket: 1, use: "request" }, 0, options);
+    for (time.now = 5_000; time.now < 30_000; time.now += 500) {
+      await setImmediate(watch.step(time.now, { ...base, registry: { ...base.registry, change } }));
+      if (watch.isSilent) return time.now;
+    }
+    return Infinity;
+  };
+  assert.equal(await watchAfterStall(true), Infinity);
+  assert.equal(await watchAfterStall(false), 7_500);
+});
+
 test("messages that wait behind each other count from when the broker stored them", () => {
   const own = new OwnMessages();
   const receive = (number: number, time: number, now: number) => {
