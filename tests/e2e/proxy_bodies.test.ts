@@ -91,7 +91,9 @@ async function expectEcho(port: number, line: string, fields: string, node: stri
   const head = (await readResponseHead(peer.connection, "POST"))!;
   const describe = (node: string | undefined, body: Buffer) =>
     `${line} on ${node}: ${body.length} bytes, ${createHash("sha256").update(body).digest("hex")}`;
-  assert.equal(describe(getField(head, "node"), await readSlowly(peer.connection, head.framing)), describe(node, BODY));
+  const body = await readSlowly(peer.connection, head.framing);
+  if (head.status >= 400) assert.fail(`${line} on port ${port}: ${head.status} ${body}`);
+  assert.equal(describe(getField(head, "node"), body), describe(node, BODY));
 }
 
 test("bodies arrive intact under backpressure in reads, writes, forwarded writes, streams and tunnels", async () => {
@@ -107,7 +109,7 @@ test("bodies arrive intact under backpressure in reads, writes, forwarded writes
       expectEcho(port, `${method} /chunked HTTP/1.1`, FIELDS.length, "holder"),
       expectEcho(port, `${method} /close HTTP/1.0`, FIELDS.length, "holder"),
       expectEcho(port, `${method} /events HTTP/1.1`, FIELDS.length, "holder"),
-    ]);
+    ]).catch((error) => assert.fail([error, ...cluster.nodes.map(({ marmot }) => marmot!.output)].join("\n")));
   }
   await expectEcho(other.port, "GET / HTTP/1.1", UPGRADE, "other");
 });

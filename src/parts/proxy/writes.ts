@@ -235,7 +235,8 @@ class LeasedWrite {
     const response = await untilAborted(responding, hold.lost);
     const { head } = response;
     let isDrained = false;
-    const drained = untilAborted(draining, hold.lost).then(() => void (isDrained = true));
+    // The flag must be set before the release is sent, because a released hold cannot be confirmed.
+    const drained = untilAborted(draining.then(() => void (isDrained = true)), hold.lost);
     // An HTTP/1.0 client could not tell an unconfirmed, truncated body from a complete one.
     const mayStream = exchange.request.isHttp11 && head.framing !== 0;
     await (mayStream ? sleepUntilWoken(drained, (stop) => context.clock.sleep(BUFFER_MS, stop)) : drained);
