@@ -18,6 +18,9 @@ import { type Mode, MODES, type ServingNode, startNodes, type WebApplication } f
 import type { System } from "../systems.ts";
 
 const APPLICATION = fileURLToPath(new URL("../site/application.ts", import.meta.url));
+/** If the application outlived a killed Marmot, the benchmark would wait forever for the end of its output. */
+const ENDS_WITH_PARENT = ["setpriv", "--pdeathsig", "KILL"];
+/** The sizes that the production guides recommend. */
 const LIMITS_MB: Readonly<Record<Mode, number>> = { Sidecar: 200, Site: 230 };
 const SIZES_MB = [100, 500];
 const QUICK_SIZES_MB = [50, 200];
@@ -109,7 +112,8 @@ async function measurePeak<T>(
 
 function createApplication(size: number): WebApplication {
   return {
-    command: (port) => runUnmeasured([process.execPath, "run", "--allow-all", APPLICATION, "app.db", String(port)]),
+    command: (port) =>
+      runUnmeasured([...ENDS_WITH_PARENT, process.execPath, "run", "--allow-all", APPLICATION, "app.db", String(port)]),
     createDatabase(path) {
       using db = new DatabaseSync(path);
       db.exec(`${ISSUE_TABLE}
