@@ -1,5 +1,6 @@
 /** Implements a shard's change stream on JetStream. */
 import { createHash } from "node:crypto";
+import { setTimeout as sleep } from "node:timers/promises";
 import { jetstream, type JetStreamClient, type JetStreamManager, type StreamInfo } from "@nats-io/jetstream";
 import type {
   ChangeStream,
@@ -15,13 +16,14 @@ import { hedgedRequest } from "./hedged_request.ts";
 import type { NatsLink } from "./connection.ts";
 import { JETSTREAM, jetStreamCode, wrapStreamError } from "./errors.ts";
 import { PublishBackpressure } from "./publish_backpressure.ts";
+import { PublishPacer } from "./publish_pacer.ts";
 import { computeMaxMessageBytes } from "./stream_setup.ts";
 import { LocalSubscription } from "./local_subscription.ts";
 import { readMessages } from "./fetch_messages.ts";
 import { type HeartbeatPatience, PushSubscription } from "./subscription.ts";
 import { countIncompleteBytes } from "./transport.ts";
 import type { ReleaseSlot } from "./catch_up_scheduler.ts";
-import { hasLittleMemory } from "../runtime/memory_limit.ts";
+import { getMemoryLimit, hasLittleMemory } from "../runtime/memory_limit.ts";
 
 /** Timeout for a publish acknowledgement. A longer delay usually means that a leader election is in progress. */
 const PUBLISH_TIMEOUT_MS = 5_000;
@@ -36,6 +38,8 @@ const MAX_REPLICA_SILENCE_NS = 5e9;
 const MAX_REPLICA_LAG = 1_000;
 /** Paces a large transfer on a machine with little memory. A broker holds several copies of each message in flight. */
 const SMALL_WINDOW_BYTES = 1024 * 1024;
+/** All streams of a process share their brokers' memory. */
+const pacer = new PublishPacer();
 
 export class JetStreamChangeStream implements ChangeStream {
   readonly #client: JetStreamClient;
@@ -119,10 +123,13 @@ export class JetStreamChangeStream implements ChangeStream {
     const options = { msgID: id, timeout: PUBLISH_TIMEOUT_MS, expect: { streamName: this.name } };
     const send = () => this.#client.publish(this.subject, data, options).then((ack) => ack.seq);
     const publish = () => this.link.leaderChanges.request(this.name, "idempotent", send);
-    return await this.#request(
+    const sequence = await this.#request(
       `publish to the stream ${this.name}`,
       () => this.#backpressure.publish(data.length, publish),
     );
+    const delayMs = hasLittleMemory() ? pacer.record(data.length, getMemoryLimit(), performance.now()) : 0;
+    if (delayMs > 0) await sleep(delayMs);
+    return sequence;
   }
 
   async subscribe(sequence: number): Promise<Subscription> {
