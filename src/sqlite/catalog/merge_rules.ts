@@ -88,7 +88,7 @@ export function findInputs(table: Table, sql: string): string[] {
 }
 
 /** Returns everything that may be an identifier, case-folded. A string is one only at the start of a definition. */
-function listNames(sql: string): string[] {
+export function listNames(sql: string): string[] {
   return listTokens(sql).flatMap(({ text }, index) => {
     if (!text.startsWith("'")) return [fold(unquote(text))];
     return index === 0 ? [fold(text.slice(1, -1).replaceAll("''", "'"))] : [];

@@ -268,7 +268,7 @@ function conflictConditions(table: Table): string[] {
   const key = table.key.map((column, i) => `${id(column)}${table.keyCollates[i]!} = NEW.${id(column)}`).join(" AND ");
   const all = [...table.columns, ...table.generated];
   const row = all.map((column) => `NEW.${id(column)} AS ${id(column)}`).join(", ");
-  const columns = new Set(all.map(id));
+  const columns = new Set(table.columns.map(id));
   const evaluateForNew = (sql: string) => columns.has(sql) ? `NEW.${sql}` : `(SELECT ${sql} FROM (SELECT ${row}))`;
   const conflict = ({ terms, where }: UniqueConstraint) => {
     const equal = terms.map(({ sql, collation }) => `${sql} COLLATE ${id(collation)} = ${evaluateForNew(sql)}`);

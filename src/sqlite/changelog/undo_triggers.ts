@@ -8,6 +8,7 @@
 import { isCounted } from "../../wire/counted_rows.ts";
 import { PREFIX, type Table, type UniqueConstraint } from "../catalog/introspect.ts";
 import { hasDerivedKey } from "../catalog/keyless_tables.ts";
+import { findInputs, listNames } from "../catalog/merge_rules.ts";
 import { fold, id, quoteString } from "../driver/quote.ts";
 import { type ColumnFallback, constantRowSql, fallbackRowSql, keyFallbackSql } from "./column_fallback.ts";
 import {
@@ -104,13 +105,13 @@ class UndoSql {
   private readonly keyFallback: string;
 
   constructor(private readonly table: Table, fallback: ColumnFallback) {
-    const isUnique = (column: string) => table.uniques.some((unique) => mayUse(unique, column));
-    const columns = [...table.columns, ...table.generated.filter(isUnique)];
+    const inputs = new Set(table.uniques.flatMap((unique) => listInputs(table, unique)));
+    const columns = [...table.columns, ...table.generated.filter((column) => inputs.has(column))];
     const droppable = columns.filter((column) => fallback.droppable.has(column));
     // The columns of other tables could change the meaning of an expression, such as a string in double quotes.
     const isPlain = table.uniques.every(isPlainConstraint);
     const row = isPlain ? fallbackRowSql(fallback, droppable) : constantRowSql(droppable, "NULL");
-    this.hasNewFallback = droppable.some(isUnique);
+    this.hasNewFallback = droppable.some((column) => inputs.has(column));
     this.join = droppable.length === 0 ? "" : ` NATURAL LEFT JOIN ${row}${this.hasNewFallback ? " new" : ""}`;
     this.keyFallback = keyFallbackSql(table, fallback);
   }
@@ -168,7 +169,7 @@ class UndoSql {
   /** Returns the conditions for a conflict with NEW. They may also match a row that is not displaced, which is harmless. */
   private conflictTerms(unique: UniqueConstraint): string[] {
     const { table } = this;
-    const inputs = [...table.columns, ...table.generated].filter((column) => mayUse(unique, column));
+    const inputs = listInputs(table, unique);
     const row =
       inputs.map((column) => `${triggerValueSql("NEW", column, this.hasNewFallback)} AS ${id(column)}`).join(", ") ||
       "1";
@@ -177,6 +178,8 @@ class UndoSql {
     const terms = unique.terms.map(({ sql, collation }) => {
       const column = inputs.find((column) => id(column) === sql);
       if (column === undefined) return `${sql} COLLATE ${id(collation)}=(SELECT ${sql} ${from})`;
+      // Before an update, SQLite computes a generated column from only those columns of NEW that a trigger names.
+      if (table.generated.includes(column)) return `${sql}${this.collate(collation)}=(SELECT ${sql} ${from})`;
       return `${sql}${this.collate(collation)}=${this.value("NEW", column)}`;
     });
     return [...terms, ...unique.where === null ? [] : [`(${unique.where})`]];
@@ -217,9 +220,8 @@ function isPlainConstraint({ terms, where }: UniqueConstraint): boolean {
   return where === null && terms.every(({ sql }) => sql.startsWith('"'));
 }
 
-function mayUse(unique: UniqueConstraint, column: string): boolean {
-  const terms = unique.terms.map(({ sql }) => sql);
-  if (isPlainConstraint(unique)) return terms.includes(id(column));
-  const text = fold([...terms, unique.where].join("\n"));
-  return [column, id(column).slice(1, -1)].some((name) => text.includes(fold(name)));
+function listInputs(table: Table, { terms, where }: UniqueConstraint): string[] {
+  const sql = [...terms.map(({ sql }) => sql), where].join("\n");
+  const names = [...listNames(sql), ...findInputs(table, sql)];
+  return [...table.columns, ...table.generated].filter((column) => names.includes(fold(column)));
 }

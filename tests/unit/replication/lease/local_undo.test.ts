@@ -104,6 +104,21 @@ for (const schema of SCHEMAS) {
   });
 }
 
+test("a row that an update displaces through a generated column is restored", async () => {
+  for (const mode of ["row", "column"] as const) {
+    for (const term of ["g", "lower(g)"]) {
+      const schema =
+        `CREATE TABLE t(k INTEGER PRIMARY KEY, u, v, g AS (u || v)); CREATE UNIQUE INDEX t_g ON t(${term})`;
+      await using pair = await startPair(`${schema}; ${ROWS}`, { mergePolicy: { mode, tables: [] } });
+      const expected = dump(pair.a);
+      pair.a.run("UPDATE OR REPLACE t SET u = 'a' WHERE k = 2");
+      assert.equal(undo(pair.a), undefined);
+      assert.deepEqual(dump(pair.a), expected);
+      pair.a.run("DROP INDEX t_g; ALTER TABLE t DROP COLUMN g; ALTER TABLE t DROP COLUMN v; UPDATE t SET u = 'z'");
+    }
+  }
+});
+
 const CONCURRENT: readonly (readonly [local: string, remote: string, isUndone: boolean])[] = [
   ["DELETE FROM t WHERE k = 1", "UPDATE t SET v = 1 WHERE k = 2; INSERT INTO t VALUES (4, 'd', 0)", true],
   ["UPDATE t SET v = 1 WHERE k = 1", "UPDATE t SET v = 2 WHERE k = 1", false],
