@@ -1,4 +1,5 @@
 /** Recognizes conflicts in which two edits were merged, and only the column that records their time differs. */
+import { isDeepStrictEqual } from "node:util";
 import type { Database } from "../core/database_interface.ts";
 import { hasInternalTables } from "../sqlite/catalog/internal_tables.ts";
 import { fold } from "../sqlite/driver/quote.ts";
@@ -23,9 +24,7 @@ export function findTimestampConflicts(
 ): { readonly table: string; readonly column: string; readonly count: number }[] {
   const found = conflicts.flatMap(({ table, kind, winner: { row: won }, loser: { row: lost } }) => {
     if (kind !== "update/update" || won === null || lost === null) return [];
-    const differing = Object.keys(lost).filter((column) =>
-      JSON.stringify(won[column]) !== JSON.stringify(lost[column])
-    );
+    const differing = Object.keys(lost).filter((column) => !isDeepStrictEqual(won[column], lost[column]));
     return differing.every(isLastModifiedColumn) ? differing.map((column) => ({ table, column })) : [];
   });
   const groups = Map.groupBy(found, (entry) => JSON.stringify(entry));

@@ -27,7 +27,7 @@ import type { NodeStatus } from "../state/status.ts";
 import { findOrphans, isCaughtUp } from "../doctor/orphan_check.ts";
 import type { NodeContext } from "./context.ts";
 import { isConclusive, listUncomparedTables, updateDifferingTables } from "./differing_tables.ts";
-import { toDisplayValue } from "../wire/change.ts";
+import { toDisplayValue, toJsonValue } from "../wire/change.ts";
 import { DAMAGE_REASON } from "../state/damage_marker.ts";
 
 const EMPTY_SCHEDULE: VerifySchedule = { time: 0 };
@@ -475,5 +475,6 @@ class VerifyRun {
 }
 
 function formatDifference({ table, key, rows }: RowDifference): VerifyReport["differing"][number] {
-  return { table, key: Object.fromEntries(key.map(([column, value]) => [column, toDisplayValue(value)])), nodes: rows };
+  const entries = key.map(([column, value]) => [column, toJsonValue(toDisplayValue(value))]);
+  return { table, key: Object.fromEntries(entries), nodes: rows };
 }

@@ -53,7 +53,7 @@ test("every node reports the last verification and the number of differing rows"
     return found.every((last) => last?.rows === rows && last.differences === differences);
   };
   try {
-    app.exec("INSERT INTO t VALUES (1, 'one'), (2, 'two')");
+    app.exec("INSERT INTO t VALUES (1, 'one'), (1 << 60, 'two')");
     await waitUntil("both nodes report two identical rows", () => allReport(2, 0));
     // After that, the nodes publish nothing until the next write.
     let idleSince = { sequence: 0, polls: 0 };
@@ -63,7 +63,7 @@ test("every node reports the last verification and the number of differing rows"
       return polls > idleSince.polls + IDLE_POLLS;
     });
     app.setAuthorizer((action, into) => action === INSERT && into?.startsWith("__marmot__") ? IGNORE : OK);
-    app.exec("UPDATE t SET v = 'unseen' WHERE id = 2");
+    app.exec("UPDATE t SET v = 'unseen' WHERE id = 1 << 60");
     await waitUntil("both nodes report one differing row", () => allReport(2, 1));
     const report = await readStatus(paths[1]!);
     assert.match(formatStatus(report), /^compared +2 rows at .*: 1 differ \(run marmot verify to list them\)$/m);

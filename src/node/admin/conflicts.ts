@@ -22,6 +22,7 @@ import { readCapturedTables } from "../../sqlite/metadata/id_partitions.ts";
 import { hasInternalTables } from "../../sqlite/catalog/internal_tables.ts";
 import { fold } from "../../sqlite/driver/quote.ts";
 import { restoreRow } from "../../sqlite/writer/restore_conflict_row.ts";
+import { toJsonValue } from "../../wire/change.ts";
 
 /** A conflict in the format of `marmot conflicts --json`. */
 export interface ConflictReport {
@@ -69,7 +70,7 @@ function findCollidedColumns({ winner, loser }: ConflictReport, table: Table): s
     const inputs = findUniqueInputs({ ...table, uniques: [{ ...unique, where: null }] });
     return table.columns.filter((column) => inputs.includes(fold(column)));
   });
-  const compared = ({ row }: ConflictSide, column: string) => fold(JSON.stringify(row?.[column] ?? null));
+  const compared = ({ row }: ConflictSide, column: string) => fold(JSON.stringify(toJsonValue(row?.[column] ?? null)));
   const isEqual = (column: string) =>
     loser.row?.[column] !== null && compared(winner, column) === compared(loser, column);
   const equal = constraints.filter((columns) => columns.every(isEqual));

@@ -124,7 +124,6 @@ export class DiscardedRows {
 function formatLine({ id, table, winner, loser }: Conflict): string {
   const { columns, key, changes: [change] } = (loser ?? winner)!;
   const indexes = loser === undefined ? key : [...columns.keys()];
-  const row = Object.fromEntries(indexes.map((index) => [columns[index], toDisplayValue(change!.values[index]!)]));
-  const line = { id, table, deleted: loser === undefined, row };
-  return `${JSON.stringify(line, (_, value) => toJsonValue(value))}\n`;
+  const entries = indexes.map((index) => [columns[index], toJsonValue(toDisplayValue(change!.values[index]!))]);
+  return `${JSON.stringify({ id, table, deleted: loser === undefined, row: Object.fromEntries(entries) })}\n`;
 }

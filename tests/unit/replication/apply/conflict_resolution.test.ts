@@ -230,6 +230,15 @@ test("the list shows the UNIQUE value that collided", async () => {
   assert.match(formatConflicts(conflicts), /slug \(UNIQUE\) +"hello" +"hello"\n +lang \(UNIQUE\) +"en" +"en"\n\n/);
 });
 
+test("the list shows conflicts of rows with integers beyond 2^53", async () => {
+  await using pair = await corePair(`${SCHEMA}; CREATE TABLE post(id TEXT PRIMARY KEY, number INT UNIQUE, title)`);
+  await writeOnBoth(pair, "INSERT INTO post VALUES ('NODE', 9007199254740993, '')");
+  await writeOnBoth(pair, "UPDATE post SET title = 'NODE'");
+  const conflicts = await listConflicts(pair.a.node.db.path, {});
+  assert.deepEqual(conflicts.map(({ kind }) => kind).sort(), ["displaced", "update/update"]);
+  assert.match(formatConflicts(conflicts), /number \(UNIQUE\) +9007199254740993 +9007199254740993/);
+});
+
 test("the list names the number of copies of a row without a key in plain words", () => {
   const side = (copies: number) => ({ node: "n", row: { [COUNT_COLUMN]: copies, tag: "x" } });
   const conflict = { id: "1", time: "", table: "tag", kind: "update/update", winner: side(2), loser: side(3) } as const;
