@@ -7,10 +7,12 @@ import { COMMANDS } from "./src/cli/command_table.ts";
 import { formatOverview } from "./src/cli/help.ts";
 import { parseArguments } from "./src/cli/parse.ts";
 import { EXIT, MarmotError } from "./src/core/errors.ts";
+import { guardClearedTimers } from "./src/runtime/cleared_timers.ts";
 import { toPermissionError } from "./src/runtime/permissions.ts";
 import { rememberWorkingDirectory } from "./src/runtime/working_directory.ts";
 
 async function main(): Promise<number> {
+  guardClearedTimers();
   if (process.argv.length === 2 && !process.env.MARMOT_DB_PATH && !process.env.MARMOT_CONFIG) {
     // The usage error still follows, so that a service without its configuration fails.
     printReport({ text: formatOverview(COMMANDS), json: {} }, false);

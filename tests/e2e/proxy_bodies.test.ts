@@ -78,6 +78,9 @@ async function startSite(node: TestNode, name: string) {
     "--proxy-read",
     "PUT *",
     "--proxy-forward",
+    // One request keeps the lease on its node for the whole test.
+    "--proxy-max-hold",
+    "5m",
   );
   await node.marmot!.waitFor("proxy is listening");
   await waitUntil("the proxy is healthy", async () => (await request(port, "GET /.marmot/health")).status === 200);

@@ -8,6 +8,7 @@ import { isMainThread, type MessagePort, parentPort, Worker, workerData } from "
 import { errorCode, errorMessage, EXIT, MarmotError } from "../../core/errors.ts";
 import { retry } from "../../core/retry.ts";
 import type { Log, LogFields } from "../../core/runtime_interface.ts";
+import { guardClearedTimers } from "../../runtime/cleared_timers.ts";
 import { systemClock } from "../../runtime/system_runtime.ts";
 import { ProxyServer } from "./server.ts";
 import type { ProxySettings } from "./settings.ts";
@@ -94,6 +95,7 @@ export async function startProxy(start: ProxyStart, log: Log): Promise<Proxy> {
 async function runWorker({ settings, isStandby, waitsForAddress }: ProxyStart, port: MessagePort): Promise<void> {
   // This thread logs only the messages of errors. On Deno 2.6, stack traces are 40% of the cost of a connection.
   Error.stackTraceLimit = 0;
+  guardClearedTimers();
   const post = (event: Event) => port.postMessage(event);
   const logAt = (level: "debug" | "info" | "warn" | "error") => (...args: [string, LogFields?]) =>
     post({ type: "log", level, args });
