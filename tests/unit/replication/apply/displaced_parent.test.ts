@@ -41,6 +41,13 @@ const CASES: readonly Case[] = [
     remaining: [[3, "z", null, 3]],
   },
   {
+    description: "its parent through a UNIQUE generated column, of which it sets only one input",
+    schema: "CREATE TABLE t(id INTEGER PRIMARY KEY, u, v, parent REFERENCES t ON DELETE CASCADE, g AS (u || v) UNIQUE)",
+    rows: "INSERT INTO t VALUES (1, 'x', 'v', NULL), (2, 'y', 'v', 1), (3, 'z', 'v', NULL)",
+    update: "UPDATE OR REPLACE t SET u = 'x' WHERE id = 2",
+    remaining: [[3, "z", "v", null, "zv"]],
+  },
+  {
     description: "its parent, which it references by a UNIQUE column",
     schema: "CREATE TABLE t(id INTEGER PRIMARY KEY, code UNIQUE, parent REFERENCES t(code) ON DELETE CASCADE)",
     rows: "INSERT INTO t VALUES (1, 'x', NULL), (2, 'y', 'x'), (3, 'z', NULL)",
