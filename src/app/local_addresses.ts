@@ -27,8 +27,3 @@ export function listAdvertisedAddresses({ host, port }: HostPort, advertiseAddr:
   ) => address);
   return [...external, hostname(), "127.0.0.1"].map((name) => formatHostPort({ host: name, port }));
 }
-
-/** Returns the node's display name, which consists of the host name and the database path. */
-export function formatNodeName(dbPath: string): string {
-  return `${hostname()}:${dbPath}`;
-}

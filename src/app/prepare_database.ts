@@ -14,7 +14,7 @@ import { setBrokerAside } from "../host/previous_cluster.ts";
 import { hasPeers } from "../sqlite/metadata/peers.ts";
 import { isAlone } from "../state/alone_marker.ts";
 import {
-  formatLeaseHolder,
+  formatNodeName,
   isRunning,
   type NodeLock,
   type NodePlace,
@@ -103,7 +103,7 @@ async function useBroker<T>(
 async function hasOtherCopy(broker: Broker, place: NodePlace, signal: AbortSignal): Promise<boolean> {
   const cluster = await readRegistryClusterId(broker.registry);
   if (cluster === undefined) return false;
-  if ((await listPeerNames(broker.registry, formatLeaseHolder(place))).length > 0) return true;
+  if ((await listPeerNames(broker.registry, formatNodeName(place.dbPath))).length > 0) return true;
   return await findCachedSnapshot(broker, { from: [], cluster }, signal) !== undefined;
 }
 

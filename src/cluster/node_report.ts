@@ -4,7 +4,7 @@ import { VERSION } from "../core/version.ts";
 import { reportSchema, type SchemaReport } from "../schema/admin.ts";
 import { SchemaDigestCache } from "../sqlite/copy/content_digest.ts";
 import { readDroppedTables } from "../sqlite/metadata/schema_history.ts";
-import { formatLeaseHolder, type NodePlace } from "../state/data_directory.ts";
+import { formatNodeName, type NodePlace } from "../state/data_directory.ts";
 import { readMemberFile } from "../state/membership_file.ts";
 import {
   getReachedSequence,
@@ -151,7 +151,7 @@ export function buildReport(
   return {
     id: current.id,
     key: readMemberFile(place.folder)?.key,
-    name: formatLeaseHolder(place),
+    name: formatNodeName(place.dbPath),
     ...site?.named && { mainNode: readStatusFile({ ...place, folder: `${site.main}-marmot` })?.id },
     server: server?.(),
     ...site?.forgetAfterMs !== undefined && { forgetAfterMs: site.forgetAfterMs },

@@ -10,7 +10,7 @@ import { jsonKey, type KeyValueRegistry } from "../core/registry_client.ts";
 import type { Runtime } from "../core/runtime_interface.ts";
 import { Notifier, runTask } from "../core/task_runner.ts";
 import { writeAutoRoutes } from "../state/auto_routes_file.ts";
-import { formatLeaseHolder, type NodePlace } from "../state/data_directory.ts";
+import { formatNodeName, type NodePlace } from "../state/data_directory.ts";
 import { writeProxyReport } from "../state/proxy_report_file.ts";
 import type { NodeStatus } from "../state/status.ts";
 import { NODES_KEY } from "./status_poll.ts";
@@ -79,7 +79,7 @@ export class ProxyObserver {
     const { id, events } = this.context.status();
     return {
       id,
-      name: formatLeaseHolder(this.context.place),
+      name: formatNodeName(this.context.place.dbPath),
       writingRoutes: this.report!.writingRoutes.map(({ rule }) => rule).sort(),
       migratedAt: events?.find(({ code }) => code === EVENTS.requestChangedSchema.code)?.last,
       predatesSchema: this.predatesSchema,
@@ -88,7 +88,7 @@ export class ProxyObserver {
 
   private save(): void {
     const { peers = [], context: { place } } = this;
-    const all = [{ name: formatLeaseHolder(place), predatesSchema: this.predatesSchema }, ...peers];
+    const all = [{ name: formatNodeName(place.dbPath), predatesSchema: this.predatesSchema }, ...peers];
     writeProxyReport(place, {
       ...this.report!,
       peerWritingRoutes: [...new Set(peers.flatMap(({ writingRoutes }) => writingRoutes))],

@@ -91,11 +91,21 @@ export function errorCode(error: unknown): string | undefined {
   return error instanceof Error && "code" in error ? String(error.code) : undefined;
 }
 
-/** Returns undefined if `read` throws. Use it only where every error means that a value is unavailable or invalid. */
-export function unlessFailing<T>(read: () => T): T | undefined {
+/**
+ * Returns undefined if `read` throws an expected error.
+ * @param isExpected Omit it only where every error means that a value is unavailable or invalid.
+ */
+export function unlessFailing<T>(read: () => T, isExpected: (error: unknown) => boolean = () => true): T | undefined {
   try {
     return read();
-  } catch {
+  } catch (error) {
+    if (!isExpected(error)) throw error;
     return undefined;
   }
+}
+
+/** A rejection handler that turns a missing file into undefined. */
+export function unlessMissing(error: unknown): undefined {
+  if (errorCode(error) !== "ENOENT") throw error;
+  return undefined;
 }

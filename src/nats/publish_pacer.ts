@@ -1,7 +1,8 @@
 /** Limits a node's publishing rate, because every broker keeps the last ten seconds of a transfer in memory. */
+import { MEMORY_PARTS } from "../runtime/memory_limit.ts";
 
-/** Ten seconds at this rate fill the fifth of the memory that the broker may use. */
-const MEMORY_SHARE_PER_MS = 1 / 5 / 10_000;
+/** Ten seconds at this rate fill the part of the memory that the broker may use. */
+const MEMORY_SHARE_PER_MS = 1 / MEMORY_PARTS / 10_000;
 /** This much unused time is saved up, so that only a sustained transfer waits. */
 const BURST_MS = 1_000;
 

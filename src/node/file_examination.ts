@@ -24,7 +24,7 @@ import type { RunRead } from "../sqlite/copy/table_states.ts";
 import { openDatabase } from "../sqlite/driver/connection.ts";
 import { readCursors } from "../sqlite/metadata/cursors.ts";
 import { readCleanedDigest, wasCleaned } from "../state/cleanup_record.ts";
-import { formatLeaseHolder, type NodePlace, removeDatabase, withDatabase } from "../state/data_directory.ts";
+import { formatNodeName, type NodePlace, removeDatabase, withDatabase } from "../state/data_directory.ts";
 import { backupPath, readFormerNode } from "../state/metadata_backup.ts";
 import type { ClusterFacts } from "../state/start_decision.ts";
 import { describeTables, type FactSources, observeDisk } from "../state/start_facts.ts";
@@ -140,7 +140,7 @@ export class FileExamination {
     const original = (await listNodes(broker, settings.runtime, signal)).find((node) => node.id === id);
     if (original === undefined) return "forgotten";
     if (original.state === "runs") return "running";
-    return original.name === formatLeaseHolder(place) ? "here" : "stopped";
+    return original.name === formatNodeName(place.dbPath) ? "here" : "stopped";
   }
 
   private async compareWithCleanedNodes(

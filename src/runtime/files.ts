@@ -35,12 +35,7 @@ export function readIfExists(path: string): string | undefined {
 }
 
 export function readBytesIfExists(path: string): Uint8Array | undefined {
-  try {
-    return readFileSync(path);
-  } catch (error) {
-    if (errorCode(error) === "ENOENT") return undefined;
-    throw error;
-  }
+  return unlessFailing(() => readFileSync(path), (error) => errorCode(error) === "ENOENT");
 }
 
 /** Opens a path that another user controls, for reading. It follows no link and does not wait for a pipe. */

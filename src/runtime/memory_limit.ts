@@ -6,6 +6,8 @@ import { unlessFailing } from "../core/errors.ts";
 
 /** Between the common machine sizes of 512 MB and 1 GB. */
 const SMALL_LIMIT_BYTES = 768 * 2 ** 20;
+/** The broker gets one of this many parts of the memory. Marmot and the application need the rest. */
+export const MEMORY_PARTS = 5;
 
 /** Both versions of control groups: the line in /proc/self/cgroup, the line in /proc/self/mountinfo, and the limits. */
 const HIERARCHIES = [

@@ -2,7 +2,7 @@
 import { accessSync, constants } from "node:fs";
 import { access, readdir, readFile, rm, rmdir } from "node:fs/promises";
 import { dirname, join } from "node:path";
-import { errorCode, errorMessage, EXIT, MarmotError } from "../core/errors.ts";
+import { errorCode, errorMessage, EXIT, MarmotError, unlessMissing } from "../core/errors.ts";
 import type { Store } from "../core/store_interface.ts";
 import { chooseTempName, DirectoryTracker, isTempFile, TEMP_SUFFIX } from "./directory_tracking.ts";
 import { createDirectoryDurably, writeFileAtomicAsync } from "../runtime/atomic_file.ts";
@@ -34,18 +34,18 @@ export class FilesystemStore implements Store {
   }
 
   get(name: string, signal: AbortSignal): Promise<Uint8Array | undefined> {
-    return this.attempt("read", signal, () => unlessMissing(readFile(join(this.folder, name)), undefined));
+    return this.attempt("read", signal, () => readFile(join(this.folder, name)).catch(unlessMissing));
   }
 
   has(name: string, signal: AbortSignal): Promise<boolean> {
-    const exists = () => unlessMissing(access(join(this.folder, name)).then(() => true), false);
+    const exists = async () => await access(join(this.folder, name)).then(() => true, unlessMissing) ?? false;
     return this.attempt("read", signal, exists);
   }
 
   list(folder: string, signal: AbortSignal): Promise<string[]> {
     return this.attempt("read", signal, async () => {
       await this.requireRoot();
-      const names = await unlessMissing(readdir(join(this.folder, folder)), []);
+      const names = await readdir(join(this.folder, folder)).catch(unlessMissing) ?? [];
       const complete = names.filter((name) => !isTempFile(name)).sort();
       this.directories.recordListing(folder, complete);
       return complete;
@@ -60,7 +60,7 @@ export class FilesystemStore implements Store {
       const folder = dirname(path);
       // After the last file, delete temporary files left by a killed process so that the directory can be removed.
       if (this.directories.recordRemoval(name)) {
-        const remaining = await unlessMissing(readdir(folder), []);
+        const remaining = await readdir(folder).catch(unlessMissing) ?? [];
         if (!remaining.every(isTempFile)) return;
         for (const tempFile of remaining) await rm(join(folder, tempFile), { force: true });
       }
@@ -84,14 +84,5 @@ export class FilesystemStore implements Store {
         : "Check its owner, permissions and free disk space.";
       throw new MarmotError(`Cannot ${verb} the store ${this.folder}: ${reason}. ${advice}`, EXIT.failure, { cause });
     }
-  }
-}
-
-async function unlessMissing<T, Other>(reading: Promise<T>, fallback: Other): Promise<T | Other> {
-  try {
-    return await reading;
-  } catch (error) {
-    if (errorCode(error) === "ENOENT") return fallback;
-    throw error;
   }
 }

@@ -84,8 +84,8 @@ export async function removeDatabaseGradually(path: string, clock: Clock, signal
   }
 }
 
-/** Returns the node's location. A cloned machine can have the same one; see `identifyLockHolder`. */
-export function formatLeaseHolder({ dbPath }: NodePlace): string {
+/** Returns the node's display name. A cloned machine can have the same one; see `identifyLockHolder`. */
+export function formatNodeName(dbPath: string): string {
   return `${hostname()}:${dbPath}`;
 }
 

@@ -3,7 +3,7 @@ import { createHash } from "node:crypto";
 import { readFileSync, statSync } from "node:fs";
 import { uptime } from "node:os";
 import { unlessFailing } from "../core/errors.ts";
-import { formatLeaseHolder, lockFilePath, type NodePlace } from "./data_directory.ts";
+import { formatNodeName, lockFilePath, type NodePlace } from "./data_directory.ts";
 
 const BOOT_ID_FILE = "/proc/sys/kernel/random/boot_id";
 /** The uptime is too imprecise for a finer resolution of the boot time. */
@@ -18,7 +18,7 @@ const LOCK_ID_DIGITS = 12;
 export function identifyLockHolder(place: NodePlace): string {
   const file = statSync(lockFilePath(place), { bigint: true, throwIfNoEntry: false });
   const digest = createHash("sha256").update(`${identifyBoot()} ${file?.dev} ${file?.ino}`).digest("hex");
-  return `${formatLeaseHolder(place)}, lock ${digest.slice(0, LOCK_ID_DIGITS)}`;
+  return `${formatNodeName(place.dbPath)}, lock ${digest.slice(0, LOCK_ID_DIGITS)}`;
 }
 
 /**

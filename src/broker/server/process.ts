@@ -9,7 +9,7 @@ import { setTimeout as sleep } from "node:timers/promises";
 import { createMinimalEnvironment } from "./find_binary.ts";
 import type { BrokerFiles } from "./files.ts";
 import { recoverWorkingDirectory } from "../../runtime/working_directory.ts";
-import { getMemoryLimit } from "../../runtime/memory_limit.ts";
+import { getMemoryLimit, MEMORY_PARTS } from "../../runtime/memory_limit.ts";
 import { sendSignal } from "../../runtime/process_tree.ts";
 
 const READY_POLL_INTERVAL_MS = 10;
@@ -21,8 +21,6 @@ const MAX_OUTPUT_LENGTH = 8_192;
 /** How long to wait for remaining output after the process exits. */
 const OUTPUT_TIMEOUT_MS = 200;
 const SHELL = "/bin/sh";
-/** The broker gets one of this many parts of the memory. Marmot and the application need the rest. */
-const MEMORY_PARTS = 5;
 /** A busy stream needs about this much. Below it, the broker would keep reading the same blocks from the disk. */
 const MIN_HEAP_BYTES = 40 * 2 ** 20;
 

@@ -14,7 +14,7 @@ import { readPositions } from "../../sqlite/metadata/cursors.ts";
 import {
   createDataDirectory,
   findDatabase,
-  formatLeaseHolder,
+  formatNodeName,
   type NodePlace,
   tryLockNode,
   withDatabase,
@@ -127,7 +127,7 @@ async function informStore(context: CommandContext, place: NodePlace): Promise<s
   const { announceTakeover } = await loadBackup();
   const [store, signal] = [await openStore(context), AbortSignal.timeout(STORE_TIMEOUT_MS)];
   const { cluster, node } = readProgress(place.dbPath);
-  const writer = { node, location: formatLeaseHolder(place) };
+  const writer = { node, location: formatNodeName(place.dbPath) };
   await announceTakeover(store, cluster, readReplacedBroker(place.folder)!, writer, signal);
   return await compareAllWithBackup(place, store, signal);
 }

@@ -9,10 +9,9 @@ import {
 } from "../../broker/gateway/access_registry.ts";
 import { GatewayStore } from "../../broker/gateway/store.ts";
 import { ClusterPlanStore, readTopology } from "../../broker/server/cluster_topology.ts";
-import { formatNodeName } from "../../app/local_addresses.ts";
 import { BrokerUnreachableError, EXIT, MarmotError } from "../../core/errors.ts";
 import { retryBroker } from "../../core/retry.ts";
-import { findDatabase } from "../../state/data_directory.ts";
+import { findDatabase, formatNodeName } from "../../state/data_directory.ts";
 import { readMemberFile } from "../../state/membership_file.ts";
 import { withBroker } from "./connect.ts";
 import type { CommandContext } from "./context.ts";

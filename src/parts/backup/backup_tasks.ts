@@ -15,7 +15,7 @@ import { errorMessage } from "../../core/errors.ts";
 import { supportsKeys } from "../../core/registry_client.ts";
 import { Notifier, runTask } from "../../core/task_runner.ts";
 import { readBackupFile } from "../../state/backup_file.ts";
-import { formatLeaseHolder } from "../../state/data_directory.ts";
+import { formatNodeName } from "../../state/data_directory.ts";
 import { resolveDatabasePaths } from "../../state/database_paths.ts";
 import { readLastTakeover } from "../../state/takeover_files.ts";
 import { readPreviousEnd } from "../../node/stream_recovery.ts";
@@ -54,7 +54,7 @@ export class BackupTasks {
     this.store = new FencedStore(plan.store, {
       registry: broker.registry,
       runtime: node.runtime,
-      location: formatLeaseHolder(node.place),
+      location: formatNodeName(node.place.dbPath),
       replacedBroker: readLastTakeover(resolveDatabasePaths(node.site.main).folder),
       clusterId: () => readDatabaseClusterId(node.dbPath) ?? "unknown",
       nodeId: () => node.status().id,

@@ -11,7 +11,7 @@ import { type NodeHost, type RunningNode, startNode } from "../../node/node.ts";
 import { IdSequences } from "../../sqlite/metadata/id_partitions.ts";
 import {
   findDatabase,
-  formatLeaseHolder,
+  formatNodeName,
   hasFile,
   isReplicated,
   removeDatabase,
@@ -119,7 +119,7 @@ export async function startKnownAuxiliary(options: AuxiliaryOptions, host: NodeH
   }
   const place = { ...resolveDatabasePaths(dbPath), created: false };
   const broker = await options.connect(place, signal);
-  const isAlone = (await listPeerNames(broker.registry, formatLeaseHolder(place))).length === 0;
+  const isAlone = (await listPeerNames(broker.registry, formatNodeName(place.dbPath))).length === 0;
   // SQLite would apply a leftover WAL or journal to the new file.
   if (!existsSync(dbPath)) removeDatabase(dbPath);
   const isRestored = !hasFile(dbPath) &&

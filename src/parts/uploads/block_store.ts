@@ -4,7 +4,7 @@ import { createHash, randomUUID } from "node:crypto";
 import { existsSync, type Stats, statSync } from "node:fs";
 import { readdir, readFile, rm } from "node:fs/promises";
 import { dirname, join } from "node:path";
-import { errorCode } from "../../core/errors.ts";
+import { unlessMissing } from "../../core/errors.ts";
 import { createDirectoryDurably, writeFileAtomicAsync } from "../../runtime/atomic_file.ts";
 import { blocksPath } from "../../state/site_file.ts";
 
@@ -81,9 +81,4 @@ export class BlockStore {
     if (!isDigest(digest)) throw new Error(`${JSON.stringify(digest)} is not the digest of a block`);
     return join(this.folder, digest[0]!, digest);
   }
-}
-
-function unlessMissing(error: unknown): undefined {
-  if (errorCode(error) !== "ENOENT") throw error;
-  return undefined;
 }

@@ -1,7 +1,7 @@
 /** Finds the paths that may have changed on this node's disk, by watching the directories and by scanning them. */
 import { lstatSync, readdirSync, rmSync, type Stats } from "node:fs";
 import { posix, sep } from "node:path";
-import { errorCode } from "../../core/errors.ts";
+import { errorCode, unlessFailing } from "../../core/errors.ts";
 import { createDirectoryDurably } from "../../runtime/atomic_file.ts";
 import type { DirectoryEvent, DirectoryEvents } from "./directory_events.ts";
 import { type FileStatus, readFileStatus } from "./file_status.ts";
@@ -302,12 +302,7 @@ export class LocalChanges {
 
 /** For a look at a path whose capture reports the error. */
 function unlessFileError<T>(inspect: () => T): T | undefined {
-  try {
-    return inspect();
-  } catch (error) {
-    if (!isFileError(error)) throw error;
-    return undefined;
-  }
+  return unlessFailing(inspect, isFileError);
 }
 
 /** Returns true for an error that concerns one path, as opposed to the database or the broker. */

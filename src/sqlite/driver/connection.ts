@@ -12,7 +12,7 @@ import type {
 import { journalMode } from "./pragmas.ts";
 import { statQuickly } from "../../runtime/statx.ts";
 import { ReaderWalGuard } from "./wal_guard.ts";
-import { EXIT, MarmotError } from "../../core/errors.ts";
+import { EXIT, MarmotError, unlessFailing } from "../../core/errors.ts";
 import { originalPath } from "../../runtime/original_database.ts";
 
 /** The result codes from sqlite.org/rescode.html that callers distinguish. */
@@ -330,22 +330,12 @@ export function isStatementRejected(error: unknown): error is Error {
 
 /** Returns undefined if SQLite rejects a statement of `action`. */
 export function unlessRejected<T>(action: () => T): T | undefined {
-  try {
-    return action();
-  } catch (error) {
-    if (!isStatementRejected(error)) throw error;
-    return undefined;
-  }
+  return unlessFailing(action, isStatementRejected);
 }
 
 /** Returns undefined if `action` finds the database locked. */
 export function unlessLocked<T>(action: () => T): T | undefined {
-  try {
-    return action();
-  } catch (error) {
-    if (sqliteProblem(error) !== "busy") throw error;
-    return undefined;
-  }
+  return unlessFailing(action, (error) => sqliteProblem(error) === "busy");
 }
 
 /** Returns a user-facing explanation of why a row could not be written. */

@@ -6,7 +6,7 @@ import type { Store } from "../../../core/store_interface.ts";
 import { hasInternalTables, readMetadata } from "../../../sqlite/catalog/internal_tables.ts";
 import { openDatabase } from "../../../sqlite/driver/connection.ts";
 import { retryDatabase } from "../../../sqlite/driver/retry.ts";
-import { findDatabase, formatLeaseHolder, isRunning, toCommandError } from "../../../state/data_directory.ts";
+import { findDatabase, formatNodeName, isRunning, toCommandError } from "../../../state/data_directory.ts";
 import { bytesToHex } from "../../../wire/bytes.ts";
 import { connectNodeBroker } from "../../../cli/commands/connect.ts";
 import type { CommandContext } from "../../../cli/commands/context.ts";
@@ -28,7 +28,7 @@ export async function requireStoreWriter(context: CommandContext, store: Store, 
   if (cluster === undefined) return;
   const record = await readWriter(store, cluster, signal);
   if (record === undefined) return;
-  const location = formatLeaseHolder(place);
+  const location = formatNodeName(place.dbPath);
   const broker = await connectIfRunning(context);
   if (broker === undefined) {
     // Snapshots must work without a broker. Only the location can identify a clone in that case.

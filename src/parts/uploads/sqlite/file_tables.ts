@@ -5,6 +5,7 @@ import { EXIT, MarmotError } from "../../../core/errors.ts";
 import { CHANGED_PATHS_TABLE } from "../../../core/table_filter.ts";
 import { CONFLICTS_TABLE } from "../../../sqlite/catalog/internal_tables.ts";
 import { BUSY_TIMEOUT_MS, openDatabase, transaction } from "../../../sqlite/driver/connection.ts";
+import { readPragma } from "../../../sqlite/driver/pragmas.ts";
 import { toRowRecord } from "../../../sqlite/metadata/conflicts.ts";
 import { decodeFrame } from "../../../wire/message_codec.ts";
 
@@ -61,7 +62,7 @@ export interface ImportRecord {
 export function createFileTables(path: string): void {
   using db = openDatabase(path, { busyTimeoutMs: BUSY_TIMEOUT_MS });
   db.exec("PRAGMA journal_mode = WAL");
-  if (readFormat(db) === 0) transaction(db, "IMMEDIATE", () => db.exec(SCHEMA));
+  if (readPragma(db, "user_version") === 0) transaction(db, "IMMEDIATE", () => db.exec(SCHEMA));
 }
 
 /** Returns the name of the directory of `--files` that contains the path. */
@@ -75,10 +76,6 @@ export function decodeBlockList(data: Uint8Array): string[] {
   return Array.from({ length }, (_, index) => bytes.toString("hex", index * DIGEST_BYTES, (index + 1) * DIGEST_BYTES));
 }
 
-function readFormat(db: Database): number {
-  return Number(db.prepare("PRAGMA user_version").get()![0]);
-}
-
 export class FileTables implements Disposable {
   private readonly db: Database;
   private readonly statements = new Map<string, Statement>();
@@ -89,7 +86,7 @@ export class FileTables implements Disposable {
   constructor(readonly path: string) {
     this.db = openDatabase(path);
     try {
-      if (readFormat(this.db) > FILES_FORMAT_VERSION) {
+      if (readPragma(this.db, "user_version") > FILES_FORMAT_VERSION) {
         throw new MarmotError(`Cannot open ${path}: a newer version wrote it. Upgrade Marmot.`, EXIT.database);
       }
       this.db.exec("PRAGMA synchronous = NORMAL");
