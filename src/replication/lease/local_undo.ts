@@ -2,6 +2,7 @@
 import type { Database } from "../../core/database_interface.ts";
 import { countDiscard } from "../../sqlite/changelog/change_log.ts";
 import type { OldRow } from "../../sqlite/changelog/undo_log.ts";
+import { mayMissDisplacedRows } from "../../sqlite/changelog/undo_triggers.ts";
 import { BusyError } from "../../sqlite/driver/connection.ts";
 import { readGaps } from "../../sqlite/metadata/capture_gaps.ts";
 import { readPendingMigration } from "../../sqlite/metadata/pending_migration.ts";
@@ -43,7 +44,7 @@ export function undoPendingEntries(
       const target = targets.get(log);
       if (target === undefined) throw new BusyError("the change log is changing");
       const isUsable = target.kind === "write" && target.local.log === log && !parked.has(fold(log.shape.table));
-      const rows = isUsable && target.local.undo?.readOldRows();
+      const rows = isUsable && !mayMissDisplacedRows(target.local.table) && target.local.undo?.readOldRows();
       if (!isUsable || !rows) {
         return void (reason = `the earlier rows of table ${log.shape.table} cannot be restored locally`);
       }

@@ -5,6 +5,7 @@
  * Like the capture triggers, they must work in SQLite 3.9.2 and must not block DROP COLUMN. They therefore join the
  * table with a fallback row that never matches. A name resolves to that row once the table has lost the column.
  */
+import { NO_AFFINITY } from "../../wire/change.ts";
 import { isCounted } from "../../wire/counted_rows.ts";
 import { PREFIX, type Table, type UniqueConstraint } from "../catalog/introspect.ts";
 import { hasDerivedKey } from "../catalog/keyless_tables.ts";
@@ -39,6 +40,7 @@ const MAX_COLUMNS = 500;
 /** The join would make every writer need an application-defined collation. */
 const CUSTOM_COLLATION = /\bcollate\b(?!\W*(binary|nocase|rtrim)\b)/i;
 const LITERAL = /^(-?[\d.]+|x?'[^']*'|true|false)$/i;
+const COMPARISON = /[=<>]|\b(is(?!\s+(not\s+)?null\b)|in|between|case|nullif|min|max)\b/i;
 
 export interface UndoTriggerOptions {
   readonly fallback: ColumnFallback;
@@ -53,6 +55,23 @@ export function supportsUndo(table: Table): boolean {
   if (isCounted(table)) return table.uniques.length === 0;
   return table.columns.length <= MAX_COLUMNS && !CUSTOM_COLLATION.test(table.sql) &&
     !["new", "old"].includes(fold(table.name));
+}
+
+/**
+ * Returns true if the triggers may compute another UNIQUE value than its index, and so miss a displaced row. The values
+ * of NEW lack the columns' affinities and collations, an assigned ID, and the default that REPLACE stores for NULL.
+ */
+export function mayMissDisplacedRows(table: Table): boolean {
+  return table.uniques.some((unique) => {
+    const terms = unique.terms.filter(({ sql }) => !table.columns.map(id).includes(sql));
+    const where = terms.every(({ sql }) => table.generated.map(id).includes(sql)) ? null : unique.where;
+    const compares = COMPARISON.test([...terms.map(({ sql }) => sql), where].join("\n"));
+    return listInputs(table, { ...unique, terms, where }).some((column) => {
+      const index = table.columns.indexOf(column);
+      if (compares && (table.affinities[index] !== NO_AFFINITY || fold(table.sql).includes("collate"))) return true;
+      return (table.defaults[index] ?? "NULL") !== "NULL" || (table.assignedKey && table.key.includes(column));
+    });
+  });
 }
 
 /** Returns the column of the undo table that stores a table's column with this index. */
@@ -173,11 +192,12 @@ class UndoSql {
     const row =
       inputs.map((column) => `${triggerValueSql("NEW", column, this.hasNewFallback)} AS ${id(column)}`).join(", ") ||
       "1";
+    const from = `FROM (SELECT ${row}) AS ${id(table.name)}`;
     // An expression may fail for a row that a partial index does not cover.
-    const from = `FROM (SELECT ${row}) AS ${id(table.name)} WHERE (${unique.where ?? 1})`;
+    const where = `WHERE (${unique.where ?? 1})`;
     const terms = unique.terms.map(({ sql, collation }) => {
       const column = inputs.find((column) => id(column) === sql);
-      if (column === undefined) return `${sql} COLLATE ${id(collation)}=(SELECT ${sql} ${from})`;
+      if (column === undefined) return `${sql} COLLATE ${id(collation)}=(SELECT ${sql} ${from} ${where})`;
       // Before an update, SQLite computes a generated column from only those columns of NEW that a trigger names.
       if (table.generated.includes(column)) return `${sql}${this.collate(collation)}=(SELECT ${sql} ${from})`;
       return `${sql}${this.collate(collation)}=${this.value("NEW", column)}`;

@@ -119,6 +119,38 @@ test("a row that an update displaces through a generated column is restored", as
   }
 });
 
+const COMPUTED_INDEXES: readonly (readonly [column: string, index: string, value: string, isUndone: boolean])[] = [
+  ["TEXT COLLATE NOCASE", "(g) WHERE v = 'ON'", "'on'", true],
+  ["INTEGER", "(g) WHERE v = '1'", "1", true],
+  ["TEXT", "(g) WHERE k > 0", "1", true],
+  ["NOT NULL DEFAULT 1", "(g) WHERE v", "NULL", true],
+  ["TEXT", "(lower(u), lower(v))", "1", true],
+  ["TEXT COLLATE NOCASE", "(lower(u)) WHERE v = 'ON'", "'on'", false],
+  ["COLLATE NOCASE", "(CASE v WHEN 'ON' THEN u END)", "'on'", false],
+  ["TEXT", "(lower(u)) WHERE v IN (1, 2)", "1", false],
+  ["TEXT", "(lower(u)) WHERE k > 0", "1", false],
+  ["NOT NULL DEFAULT 1", "(lower(u)) WHERE v", "NULL", false],
+  ["NOT NULL DEFAULT 1", "(u || v)", "NULL", false],
+  ["NOT NULL DEFAULT 1, h AS (u || v)", "(h)", "NULL", false],
+];
+
+for (const [column, index, value, isUndone] of COMPUTED_INDEXES) {
+  test(`a displaced row ${isUndone ? "is restored" : "needs a snapshot"}: v ${column}, UNIQUE ${index}`, async () => {
+    const replace = `REPLACE INTO t(u, v) VALUES ('a', ${value})`;
+    await using pair = await startPair(
+      `CREATE TABLE t(k INTEGER PRIMARY KEY, u, v ${column}, g AS (lower(u))); CREATE UNIQUE INDEX i ON t${index};
+      ${replace}`,
+    );
+    const before = dump(pair.a);
+    pair.a.run(replace);
+    const after = dump(pair.a);
+    assert.ok(!after.includes(before[0]!));
+    const reason = undo(pair.a);
+    assert.deepEqual(dump(pair.a), isUndone ? before : after);
+    assert.equal(reason, isUndone ? undefined : "the earlier rows of table t cannot be restored locally");
+  });
+}
+
 const CONCURRENT: readonly (readonly [local: string, remote: string, isUndone: boolean])[] = [
   ["DELETE FROM t WHERE k = 1", "UPDATE t SET v = 1 WHERE k = 2; INSERT INTO t VALUES (4, 'd', 0)", true],
   ["UPDATE t SET v = 1 WHERE k = 1", "UPDATE t SET v = 2 WHERE k = 1", false],
