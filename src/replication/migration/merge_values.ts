@@ -70,6 +70,8 @@ export class ValueMerge {
     // After a rebuild, a new row can get the ID of a deleted one, and must inherit none of its values.
     if (uncaptured?.includes(column) && entries.some(({ op }) => op === OP_DELETE)) return "wins";
     if (changes === 0) {
+      // A key change brings along the values of another row, although its entry does not change them.
+      if (entries.some(({ classification }) => classification?.kind === "new row")) return "loses";
       // Older triggers do not show whether such an entry has filled a column that is now back at its default.
       const mayBeCleared = repetition !== undefined && entries.some((entry) => mayWriteUnlogged(shape, entry, column));
       return uncaptured?.includes(column) || mayBeCleared ? "loses" : "superseded";
