@@ -15,6 +15,7 @@ import {
   EXIT,
   MarmotError,
   MessageFormatError,
+  unlessFailing,
 } from "../core/errors.ts";
 import { IdAllocator } from "./id_allocator.ts";
 import { type IdOptions, InitialIds } from "./initial_ids.ts";
@@ -643,13 +644,9 @@ async function areUnused(streams: readonly ChangeStream[], signal: AbortSignal):
 }
 
 function isMarker(message: Uint8Array): boolean {
-  try {
-    return decodeMessage(message).number <= 1;
-  } catch (error) {
-    // The subscriber reports a message that this version cannot read.
-    if (error instanceof MessageFormatError) return false;
-    throw error;
-  }
+  // The subscriber reports a message that this version cannot read.
+  const decoded = unlessFailing(() => decodeMessage(message), (error) => error instanceof MessageFormatError);
+  return decoded !== undefined && decoded.number <= 1;
 }
 
 export function readLastSequences(streams: readonly ChangeStream[]): Promise<number[]> {

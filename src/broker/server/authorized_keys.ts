@@ -1,7 +1,7 @@
 /** Reads the keys that the embedded broker accepts from the gateway's directory. */
 import { readdirSync } from "node:fs";
 import { join } from "node:path";
-import { errorCode } from "../../core/errors.ts";
+import { errorCode, unlessFailing } from "../../core/errors.ts";
 
 export const PUBLIC_KEY_PATTERN = /^U[A-Z2-7]{55}$/;
 export const RECORD_SUFFIX = ".json";
@@ -26,13 +26,8 @@ export function excludeRevokedKeys(nodeFolder: string, keys: readonly string[]):
 
 /** Returns the sorted names, without suffix, of the records in a subdirectory of the gateway's directory. */
 export function listRecords(nodeFolder: string, subdirectory: string): string[] {
-  try {
-    const names = readdirSync(join(gatewayDirectory(nodeFolder), subdirectory));
-    return names.filter((name) => name.endsWith(RECORD_SUFFIX)).sort().map((name) =>
-      name.slice(0, -RECORD_SUFFIX.length)
-    );
-  } catch (error) {
-    if (errorCode(error) === "ENOENT") return [];
-    throw error;
-  }
+  const folder = join(gatewayDirectory(nodeFolder), subdirectory);
+  const names = unlessFailing(() => readdirSync(folder), (error) => errorCode(error) === "ENOENT") ?? [];
+  const records = names.filter((name) => name.endsWith(RECORD_SUFFIX)).sort();
+  return records.map((name) => name.slice(0, -RECORD_SUFFIX.length));
 }

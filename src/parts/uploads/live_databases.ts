@@ -1,7 +1,7 @@
 /** Tells a SQLite database that an application uses from one that is merely stored, such as an upload or an export. */
 import { Buffer } from "node:buffer";
 import { existsSync, lstatSync, readdirSync, readlinkSync, readSync } from "node:fs";
-import { errorCode } from "../../core/errors.ts";
+import { errorCode, unlessFailing } from "../../core/errors.ts";
 import { closeOnExit, openUntrusted } from "../../runtime/files.ts";
 
 const HEADER = Buffer.from("SQLite format 3\0");
@@ -54,11 +54,7 @@ function isWriter(link: string, file: string): boolean {
 
 /** Processes and their files come and go, and may be another user's. */
 function ifAccessible<T>(read: () => T): T | undefined {
-  try {
-    return read();
-  } catch (error) {
-    // Deno reads /proc only with all permissions.
-    if (INACCESSIBLE.includes(errorCode(error) ?? "") || (error as Error).name === "NotCapable") return undefined;
-    throw error;
-  }
+  // Deno reads /proc only with all permissions.
+  const isForbidden = (error: unknown) => (error as Error).name === "NotCapable";
+  return unlessFailing(read, (error) => INACCESSIBLE.includes(errorCode(error) ?? "") || isForbidden(error));
 }

@@ -4,6 +4,7 @@
  * backup, so a crash leaves the previous backup intact.
  */
 import { existsSync, rmSync } from "node:fs";
+import { unlessFailing } from "../../core/errors.ts";
 import type { Database } from "../../core/database_interface.ts";
 import { openDatabase, sqliteProblem, transaction } from "../driver/connection.ts";
 import {
@@ -86,12 +87,8 @@ function requireTables(db: Database): void {
 
 /** Returns true if ATTACH is available. Deno allows it only in programs that have all permissions. */
 function canAttach(db: Database): boolean {
-  try {
-    return withAttachedBackup(db, ":memory:", () => true);
-  } catch (error) {
-    if (/too many attached/.test(String(error))) return false;
-    throw error;
-  }
+  const attach = () => withAttachedBackup(db, ":memory:", () => true);
+  return unlessFailing(attach, (error) => /too many attached/.test(String(error))) ?? false;
 }
 
 /** Creates a database file with the internal tables, which are left empty unless `withRows` is true. */

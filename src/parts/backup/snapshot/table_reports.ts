@@ -2,7 +2,7 @@
  * Stores and evaluates table reports. The change archive contains only captured row changes, so each node reports all
  * other changes to the store. A restore compares the reports with its snapshot to find the tables it cannot reproduce.
  */
-import { EXIT, MarmotError } from "../../../core/errors.ts";
+import { EXIT, MarmotError, unlessFailing } from "../../../core/errors.ts";
 import type { Store } from "../../../core/store_interface.ts";
 import { isUncapturedHistoryTable } from "../../../core/table_filter.ts";
 import type { TableState } from "../../../sqlite/copy/table_states.ts";
@@ -115,13 +115,9 @@ export class TableReports {
   /** Returns undefined if the report is missing or damaged. */
   private async read(name: ReportName): Promise<TableReport | undefined> {
     const data = await this.store.get(this.reportPath(name), this.signal);
-    try {
-      const report = JSON.parse(new TextDecoder().decode(data));
-      return Array.isArray(report?.tables) && Array.isArray(report.changed) ? report : undefined;
-    } catch (error) {
-      if (error instanceof SyntaxError) return undefined;
-      throw error;
-    }
+    const text = new TextDecoder().decode(data);
+    const report = unlessFailing(() => JSON.parse(text), (error) => error instanceof SyntaxError);
+    return Array.isArray(report?.tables) && Array.isArray(report.changed) ? report : undefined;
   }
 
   private damagedReportError(name: ReportName): MarmotError {

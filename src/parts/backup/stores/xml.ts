@@ -1,18 +1,15 @@
 /** Parses the XML responses of S3 and WebDAV servers. Namespace prefixes are ignored. */
 import type { XmlElement } from "@rgrove/parse-xml";
+import { unlessFailing } from "../../../core/errors.ts";
 
 const SNIFF_BYTES = 256;
 
 /** Returns the root element, or undefined if the body is not well-formed XML with a root of that name. */
 export async function parseResponse(body: Uint8Array | undefined, rootName: string): Promise<XmlElement | undefined> {
   const { parseXml, XmlError } = await import("@rgrove/parse-xml");
-  try {
-    const { root } = parseXml(new TextDecoder().decode(body).trimStart());
-    return root !== null && localName(root) === rootName ? root : undefined;
-  } catch (error) {
-    if (error instanceof XmlError) return undefined;
-    throw error;
-  }
+  const text = new TextDecoder().decode(body).trimStart();
+  const root = unlessFailing(() => parseXml(text).root, (error) => error instanceof XmlError);
+  return root && localName(root) === rootName ? root : undefined;
 }
 
 /** Returns the text of every element at a path of names below `parent`. */
