@@ -169,9 +169,10 @@ export function listDroppedWrites({ mapping }: LateWrites, origin: TableOrigin):
   const isDropped = (name: string) => !kept.has(fold(name)) && ![table.rowid, COUNT_COLUMN].includes(name);
   if (!table.columns.some(isDropped)) return [];
   return [...groupEntries(table, log, () => true).values()].flatMap((entries) => {
-    const { values } = describeLoggedRow(table, entries);
+    const { values, isNew } = describeLoggedRow(table, entries);
     const isLost = (column: number) => isDropped(table.columns[column]!) && values![column] !== null;
-    return values && entries.some((entry) => listWritten(entry).some(isLost)) ? [[log.shape, values]] : [];
+    const written = isNew ? [...table.columns.keys()] : entries.flatMap(listWritten);
+    return values && written.some(isLost) ? [[log.shape, values]] : [];
   });
 }
 

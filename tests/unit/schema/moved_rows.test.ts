@@ -30,3 +30,12 @@ for (const [name, migration] of Object.entries(MIGRATIONS)) {
     });
   }
 }
+
+test("a pending value of a dropped column is logged although its row has changed its key since", async () => {
+  await using pair = await imagePair(SCHEMA);
+  const { a, b } = pair;
+  a.app.exec("ALTER TABLE t DROP COLUMN title; PRAGMA user_version = 2");
+  b.app.exec("UPDATE t SET title = 'edited' WHERE slug = 'draft'; UPDATE t SET slug = 'new' WHERE slug = 'draft'");
+  assert.deepEqual([pair.send(a), pair.send(b)], [undefined, undefined]);
+  assert.match(JSON.stringify(await listConflicts(b.dbPath, {})), /"edited"/);
+});
