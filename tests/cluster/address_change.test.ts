@@ -5,6 +5,7 @@ import { test } from "node:test";
 import { waitUntil } from "../harness/cluster.ts";
 import { type Machine, Machines } from "../harness/machines.ts";
 import type { Program } from "../harness/process.ts";
+import { skipTest } from "../harness/skip.ts";
 
 /** The running nodes of a cluster, one on each machine. */
 class Nodes implements AsyncDisposable {
@@ -61,7 +62,7 @@ class Nodes implements AsyncDisposable {
 
 function testOnMachines(name: string, count: number, run: (nodes: Nodes, machines: Machines) => Promise<void>): void {
   test(name, async (context) => {
-    if (!await Machines.isSupported()) return context.skip("network namespaces are not available");
+    if (!await Machines.isSupported()) return skipTest(context, "network namespaces are not available");
     await using machines = await Machines.start(count);
     await using nodes = new Nodes(machines.all);
     await run(nodes, machines);

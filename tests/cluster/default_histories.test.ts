@@ -17,6 +17,7 @@ import { type Machine, Machines } from "../harness/machines.ts";
 import type { Program } from "../harness/process.ts";
 import { Random } from "../harness/random.ts";
 import { forEachSeed } from "../harness/seeds.ts";
+import { skipTest } from "../harness/skip.ts";
 
 const PREFIXES = ["temporary_", "temp_", "tmp_", "new_", "__new_", "_alembic_tmp_", "old_", "My ", 'é"'];
 const SUFFIXES = ["", "_backup", "__temp", "_new", "_old", "_migrations"];
@@ -232,7 +233,7 @@ class History {
 }
 
 test("without options, every write reaches all nodes or the conflict log", async (context) => {
-  if (!await Machines.isSupported()) return context.skip("network namespaces are not available");
+  if (!await Machines.isSupported()) return skipTest(context, "network namespaces are not available");
   await forEachSeed(1, async (seed) => {
     await using machines = await Machines.start(3);
     const nodes = machines.all.map((machine, index) =>

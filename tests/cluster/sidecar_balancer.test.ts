@@ -5,7 +5,7 @@ import { test } from "node:test";
 import { waitUntil } from "../harness/cluster.ts";
 import { blocksOf, readDocument } from "../harness/documents.ts";
 import { type Machine, Machines } from "../harness/machines.ts";
-import { haveProgram } from "../harness/skip.ts";
+import { haveProgram, skipTest } from "../harness/skip.ts";
 
 const TOKEN = "a-token-of-the-load-balancer";
 const COMMAND = /^ExecStart=\/usr\/local\/bin\/(.*)$/m.exec(readDocument("packaging/marmot-app@.service"))![1]!
@@ -38,7 +38,7 @@ function install({ folder }: Machine, name: string): void {
 
 test("visitors stay on a node that is in sync, and share the last such node while none is", async (context) => {
   if (!await haveProgram(context, ["haproxy", "-v"])) return;
-  if (!await Machines.isSupported()) return context.skip("network namespaces are not available");
+  if (!await Machines.isSupported()) return skipTest(context, "network namespaces are not available");
   await using stack = new AsyncDisposableStack();
   const [a, b, c, balancer] = stack.use(await Machines.start(4)).all as [Machine, Machine, Machine, Machine];
   for (const [name, machine] of Object.entries({ a, b, c })) install(machine, name);

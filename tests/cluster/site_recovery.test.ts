@@ -9,7 +9,7 @@ import { blocksOf, readDocument } from "../harness/documents.ts";
 import { type Machine, Machines } from "../harness/machines.ts";
 import type { Program } from "../harness/process.ts";
 import { PROJECT } from "../harness/runtime.ts";
-import { haveProgram } from "../harness/skip.ts";
+import { haveProgram, skipTest } from "../harness/skip.ts";
 
 const SQLITE = 'sqlite3 -cmd ".timeout 9000"';
 const CURL = "curl -sS --fail-with-body";
@@ -78,7 +78,7 @@ async function rollBackAndUndo(machines: readonly Machine[], time: string, title
 
 test("a lost site returns from an empty machine to three nodes, and can be rolled back as a whole", async (context) => {
   for (const name of ["python3", "curl", "sqlite3"]) if (!await haveProgram(context, [name, "--version"])) return;
-  if (!await Machines.isSupported()) return context.skip("network namespaces are not available");
+  if (!await Machines.isSupported()) return skipTest(context, "network namespaces are not available");
   await using machines = await Machines.start(3);
   await using running = new AsyncDisposableStack();
   const [a, b, c] = machines.all as [Machine, Machine, Machine];

@@ -11,7 +11,7 @@ import { type Machine, Machines } from "../harness/machines.ts";
 import type { Program } from "../harness/process.ts";
 import { PROJECT } from "../harness/runtime.ts";
 import { waitForConfirmations } from "../harness/sample_site.ts";
-import { haveProgram } from "../harness/skip.ts";
+import { haveProgram, skipTest } from "../harness/skip.ts";
 
 const EXAMPLES = ["tracker.py", "visitors.py"];
 
@@ -20,7 +20,7 @@ async function canRun(context: TestContext): Promise<boolean> {
     return false;
   }
   if (await Machines.isSupported()) return true;
-  context.skip("network namespaces are not available");
+  skipTest(context, "network namespaces are not available");
   return false;
 }
 

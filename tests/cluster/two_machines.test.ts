@@ -11,7 +11,7 @@ import { blocksOf, readSection } from "../harness/documents.ts";
 import { type Machine, Machines } from "../harness/machines.ts";
 import type { Program } from "../harness/process.ts";
 import { marmotCommand, PROJECT } from "../harness/runtime.ts";
-import { haveProgram } from "../harness/skip.ts";
+import { haveProgram, skipTest } from "../harness/skip.ts";
 import { soakOnly } from "../harness/soak.ts";
 
 const WRITE_INTERVAL_MS = 200;
@@ -173,7 +173,7 @@ function pairTest(mode: "sidecar" | "site", name: string, scenario: Scenario): v
     for (const tool of ["python3", "curl", "sqlite3", "strace"]) {
       if (!await haveProgram(context, [tool, "--version"])) return;
     }
-    if (!await Machines.isSupported()) return context.skip("network namespaces are not available");
+    if (!await Machines.isSupported()) return skipTest(context, "network namespaces are not available");
     await using machines = await Machines.start(3);
     await using deployment = new Deployment(mode === "site");
     const [first, second, spare] = machines.all as [Machine, Machine, Machine];

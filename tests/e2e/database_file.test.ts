@@ -8,7 +8,7 @@ import { isolatedClusterTests, type TestNode, waitUntil } from "../harness/clust
 import { startNatsServer } from "../harness/nats.ts";
 import { runProgram, startProgram } from "../harness/process.ts";
 import { marmotCommand } from "../harness/runtime.ts";
-import { haveProgram } from "../harness/skip.ts";
+import { haveProgram, skipTest } from "../harness/skip.ts";
 import { tempFolder } from "../harness/tmp.ts";
 
 const ROWS = 400;
@@ -83,7 +83,8 @@ const [OWNER, OTHER, GROUP] = [2001, 2002, 2100];
 const READ_CAPABILITIES = ["--inh-caps=+dac_read_search", "--ambient-caps=+dac_read_search"];
 
 test("a user with group write permission can write to the database while Marmot runs", async (context) => {
-  if (process.getuid?.() !== 0 || !await haveProgram(context, ["setpriv", "--version"])) return;
+  if (process.getuid?.() !== 0) return skipTest(context, "only root can switch users");
+  if (!await haveProgram(context, ["setpriv", "--version"])) return;
   await using folder = await tempFolder();
   await using server = await startNatsServer();
   const path = folder.file("my.db");
@@ -108,7 +109,8 @@ db.execute("INSERT INTO t VALUES (1)")`;
 });
 
 test("a command that may not use another user's directory names its owner and the remedy", async (context) => {
-  if (process.getuid?.() !== 0 || !await haveProgram(context, ["setpriv", "--version"])) return;
+  if (process.getuid?.() !== 0) return skipTest(context, "only root can switch users");
+  if (!await haveProgram(context, ["setpriv", "--version"])) return;
   await using folder = await tempFolder();
   const [path, hidden] = [folder.file("my.db"), folder.file("private")];
   new DatabaseSync(path).close();

@@ -21,6 +21,7 @@ import {
 import { purgeStream } from "../harness/nats.ts";
 import { soakOnly } from "../harness/soak.ts";
 import { tempFolder } from "../harness/tmp.ts";
+import { skipTest } from "../harness/skip.ts";
 
 const numbers = (count: number) => `WITH n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT ${count})`;
 const SHOP = `CREATE TABLE price(id INTEGER PRIMARY KEY, amount INT NOT NULL, note TEXT);
@@ -271,7 +272,7 @@ test("deciding the schema also replaces the rows in which other nodes differ", a
 test("a receiver without disk space keeps its old state, says what it needs and holds up nobody", async (t) => {
   await using folder = await tempFolder();
   await using disk = await LimitedDisk.mount(folder.file("disk"), 32_000_000);
-  if (disk === undefined) return t.skip("mounting a tmpfs is not permitted");
+  if (disk === undefined) return skipTest(t, "mounting a tmpfs is not permitted");
   await using cluster = await startMigratingCluster(SHOP, [{}, { dbPath: `${disk.path}/b.db` }]);
   const { nodes: [a, b, c] } = cluster;
   const before = describeDatabase(b.app);

@@ -7,6 +7,7 @@ import { DatabaseSync } from "node:sqlite";
 import { waitUntil } from "../harness/cluster.ts";
 import { blocksOf, matchesShown, readDocument, readSession } from "../harness/documents.ts";
 import { type Machine, Machines } from "../harness/machines.ts";
+import { skipTest } from "../harness/skip.ts";
 
 const CLUSTER_FORMED_TIMEOUT_MS = 120_000;
 
@@ -19,8 +20,7 @@ async function waitForRows(expected: readonly string[], ...machines: readonly Ma
 }
 
 test("three machines form a cluster with the guide's commands, and converge after a network partition", async (context) => {
-  // A container may forbid network namespaces. No installation can fix that, so this skip is always allowed.
-  if (!await Machines.isSupported()) return context.skip("network namespaces are not available");
+  if (!await Machines.isSupported()) return skipTest(context, "network namespaces are not available");
   await using machines = await Machines.start(3);
   const [first, second, third] = machines.all as [Machine, Machine, Machine];
   const [, chapter = ""] = readDocument("docs/operate/machines.md").split("## Add a machine\n");

@@ -12,7 +12,7 @@ import { waitUntil } from "./cluster.ts";
 import { type Machine, Machines } from "./machines.ts";
 import { freezeProcess, type Program } from "./process.ts";
 import { PROJECT } from "./runtime.ts";
-import { haveProgram } from "./skip.ts";
+import { haveProgram, skipTest } from "./skip.ts";
 
 const PREVIOUS_RELEASE = process.env.TEST_PREVIOUS_RELEASE;
 const PROXY = "127.0.0.1:8080";
@@ -143,7 +143,7 @@ const FAULTS: Readonly<Record<string, Fault>> = {
 /** @param index the failing machine, in the order of joining */
 export async function applyFaults(context: TestContext, index: number): Promise<void> {
   for (const name of ["python3", "curl"]) if (!await haveProgram(context, [name, "--version"])) return;
-  if (!await Machines.isSupported()) return context.skip("network namespaces are not available");
+  if (!await Machines.isSupported()) return skipTest(context, "network namespaces are not available");
   await using machines = await Machines.start(3);
   await using site = new Site(machines.all);
   const victim = machines.all[index]!;

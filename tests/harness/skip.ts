@@ -1,4 +1,4 @@
-/** Skips tests that need a program which is not installed. */
+/** Skips tests that need a program or a privilege which is missing. */
 import { appendFileSync } from "node:fs";
 import process from "node:process";
 import { runProgram } from "./process.ts";

@@ -371,6 +371,11 @@ test("files that start threads or programs recover from a deleted working direct
   assertNoViolations(findMatchingLines(others, /\b(new Worker|spawn|spawnSync|execFile)[()]/));
 });
 
+test("tests skip through skipTest, because Deno counts a test that skips itself as passed", () => {
+  const others = ALL_FILES.filter(({ path }) => path !== "tests/harness/skip.ts");
+  assertNoViolations(findMatchingLines(others, /\b(context|t)\.(skip|todo)\(|\.(skip|todo)\(["`]/));
+});
+
 test("only the command line prints or exits", () => {
   const others = PRODUCT_FILES.filter(({ path }) => path !== "cli.ts" && !path.startsWith("src/cli/"));
   assertNoViolations(

@@ -27,6 +27,7 @@ import { startNatsServer } from "../harness/nats.ts";
 import { Random } from "../harness/random.ts";
 import { forEachSeed } from "../harness/seeds.ts";
 import { tempFolder } from "../harness/tmp.ts";
+import { skipTest } from "../harness/skip.ts";
 
 const DISK_BYTES = 128 * BLOCK_BYTES;
 /** The smaller sizes are stored in chunks. */
@@ -271,7 +272,7 @@ test("files keep their invariants through crashes, full disks, slow nodes, impor
     const faults = new Set([crash, fetchSlowly, sendSlowly, fillDisk, fillBucket, runOtherPrograms, rollBack]);
     for (const name of "abc") {
       const disk = stack.use(await LimitedDisk.mount(folder.file(name), DISK_BYTES));
-      if (disk === undefined && faults.delete(fillDisk)) context.diagnostic("no disk fills: cannot mount a tmpfs");
+      if (disk === undefined) return skipTest(context, "cannot mount a size-limited file system");
       history.machines.push(stack.use(new FileMachine(folder.file(name), history.directories)));
       await history.machines.at(-1)!.connect(server.url);
     }

@@ -12,6 +12,7 @@ import { createRecordingLog } from "../../harness/recording_log.ts";
 import { LimitedDisk } from "../../harness/disk.ts";
 import { tempFolder } from "../../harness/tmp.ts";
 import { restoreTempPath } from "../../../src/snapshot/download.ts";
+import { skipTest } from "../../harness/skip.ts";
 
 test("a restore keeps the file in place, and ignores the WALs of a damaged database and a killed attempt", async () => {
   await using cluster = await memoryCluster();
@@ -41,7 +42,7 @@ test("a restore keeps the file in place, and ignores the WALs of a damaged datab
 test("a restore without space for the journal leaves the database and its data directory in place", async (t) => {
   await using folder = await tempFolder();
   await using disk = await LimitedDisk.mount(folder.file("disk"), 3_300_000);
-  if (disk === undefined) return t.skip("mounting a tmpfs is not permitted");
+  if (disk === undefined) return skipTest(t, "mounting a tmpfs is not permitted");
   const to = `${disk.path}/app.db`;
   for (const [version, path] of [to, restoreTempPath(to)].entries()) {
     using db = openDatabase(path);

@@ -11,6 +11,7 @@ import { installDatabase } from "../../../src/snapshot/transfer/install_database
 import { openDatabase } from "../../../src/sqlite/driver/connection.ts";
 import { createRecordingLog } from "../../harness/recording_log.ts";
 import { tempFolder } from "../../harness/tmp.ts";
+import { skipTest } from "../../harness/skip.ts";
 
 const CLUSTER_SQL = `CREATE TABLE page(id INTEGER PRIMARY KEY, body, tag AS (body || '!'));
   INSERT INTO page VALUES (1, 'one'); CREATE TABLE large(a); INSERT INTO large(rowid, a) VALUES (5, zeroblob(100000));
@@ -106,7 +107,7 @@ test("preserves a symbolic link to a file that does not exist yet", async () => 
 });
 
 test("root opens a new database only to those who control its directory", async (context) => {
-  if (process.geteuid?.() !== 0) return context.skip("only root can give a file away");
+  if (process.geteuid?.() !== 0) return skipTest(context, "only root can give a file away");
   for (const [directoryMode, fileMode] of [[0o755, 0o600], [0o775, 0o660], [0o1777, 0o600]] as const) {
     await using folder = await tempFolder();
     chownSync(folder.path, 1234, 5678);
