@@ -52,6 +52,13 @@ export const EVENTS = {
     level: "warn",
     message: "this node's write lease was revoked",
   },
+  uploadsSetAside: {
+    code: "uploads_set_aside",
+    name: "uploads were set aside",
+    level: "warn",
+    message: "set aside uploads that only this node has, because the cluster has continued without them; " +
+      "copy back any that you need",
+  },
   requestChangedSchema: {
     code: "request_changed_schema",
     name: "a request changed the schema",
