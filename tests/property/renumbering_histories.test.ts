@@ -289,60 +289,56 @@ for (const timing of ["at once", "in turn", "offline"]) {
     }, false));
 }
 
+/** Creates tables on first use, with seeds and a sale that differ between nodes only in times and random values. */
+function firstSaleSql(n: number): string {
+  const time = `'2027-01-01 10:0${n}'`;
+  return `CREATE TABLE IF NOT EXISTS role(id INTEGER PRIMARY KEY, name UNIQUE, created);
+    CREATE TABLE IF NOT EXISTS tax(id INTEGER PRIMARY KEY, name, created);
+    CREATE TABLE IF NOT EXISTS sale(id INTEGER PRIMARY KEY, reference UNIQUE, state DEFAULT 'open', created);
+    CREATE TABLE IF NOT EXISTS item(id INTEGER PRIMARY KEY, sale REFERENCES sale, name);
+    INSERT OR IGNORE INTO role VALUES (1, 'admin', ${time}), (2, 'guest', ${time});
+    INSERT OR IGNORE INTO tax VALUES (1, 'standard', ${time});
+    INSERT INTO sale(reference, created) VALUES ('5f0c1b7e-93ad-4c21-8e55-0d6a7b3c9f1${n}', ${time});
+    INSERT INTO item(sale, name) VALUES (last_insert_rowid(), 'kettle')`;
+}
+
 for (const schemas of ["local", "replicated"]) {
   for (const timing of ["at once", "in turn", "offline", "across a resync"]) {
     if (schemas === "replicated" && timing === "in turn") continue;
-    test(`${schemas} schemas keep one of two seeds that are created ${timing} with other times and tokens`, () =>
+    test(`${schemas} schemas join first rows that are created ${timing} only if they share a UNIQUE value`, () =>
       runHistory(1, async (history, a, b) => {
-        const seed = (n: number) =>
-          `CREATE TABLE IF NOT EXISTS role(id INTEGER PRIMARY KEY, name, created, secret);
-          INSERT OR IGNORE INTO role VALUES (1, 'admin', '2027-01-0${n} 10:00', x'0${n}'), (2, 'guest', 180000000${n}, 'a1b2c3d4e5f6a7b${n}')`;
+        const { nodes } = history.cluster;
         if (timing === "offline" || timing === "across a resync") history.disconnect(b);
-        for (const [i, node] of history.cluster.nodes.entries()) {
-          history.write(node, seed(i + 1));
+        for (const [n, node] of nodes.entries()) {
+          history.write(node, firstSaleSql(n));
           if (timing !== "at once") await history.cluster.run(5_000);
         }
         if (timing === "across a resync") await history.expireStream();
-        await history.assertResults(["SELECT id, name FROM role"]);
+        await history.assertResults([
+          "SELECT id, name FROM role",
+          "SELECT reference, created, name FROM item FULL JOIN sale ON sale.id = sale",
+        ]);
         assert.deepEqual(read(a.app, "SELECT * FROM role"), read(b.app, "SELECT * FROM role"));
         assert.deepEqual(new Set(listConflicts(a, "role").map(({ loser }) => loser.row?.id)), new Set([1, 2]));
+        // Nothing tells a seed with a timestamp from a record, so each node's is kept and its move is reported.
+        for (const node of nodes) {
+          assert.equal(node.column("SELECT DISTINCT created FROM tax").length, nodes.length);
+          assert.equal(readOldIds(node, "tax").size, nodes.length - 1);
+        }
       }, schemas === "replicated"));
   }
 }
 
-for (const schemas of ["local", "replicated"]) {
-  test(`${schemas} schemas keep first rows that only resemble times and tokens`, () =>
-    runHistory(1, async (history, _a, b) => {
-      history.disconnect(b);
-      for (const [n, node] of history.cluster.nodes.entries()) {
-        const values = [`user.name198${n}`, `+491511234567${n}`, `2027-01-01 call client ${n}`, `invoice-2027-000${n}`];
-        history.write(
-          node,
-          `CREATE TABLE IF NOT EXISTS entry(id INTEGER PRIMARY KEY, body, kind DEFAULT 'note');
-          INSERT INTO entry(body) VALUES ${values.map((value) => `('${value}')`).join()}`,
-        );
-      }
-      await history.cluster.run(5_000);
-      await history.assertResults(["SELECT body FROM entry"]);
-    }, schemas === "replicated"));
-}
-
-for (const schemas of ["local", "replicated"]) {
-  test(`${schemas} schemas keep first rows that have only their ID in common, or differ in a file name`, () =>
-    runHistory(1, async (history, _a, b) => {
-      history.disconnect(b);
-      for (const [n, node] of history.cluster.nodes.entries()) {
-        history.write(
-          node,
-          `CREATE TABLE IF NOT EXISTS entry(id INTEGER PRIMARY KEY, body, kind);
-          INSERT INTO entry(body, kind) VALUES ('212555010${n}', NULL), ('2027-03-1${n}', NULL),
-            ('5f0c1b7e-93ad-4c21-8e55-0d6a7b3c9f1${n}', NULL), ('uploads/2027/contract-${n}.pdf', 'file')`,
-        );
-      }
-      await history.cluster.run(5_000);
-      await history.assertResults(["SELECT body, kind FROM entry"]);
-    }, schemas === "replicated"));
-}
+test("local schemas keep first rows apart, and equal seeds once, if one node's tables have a further column", () =>
+  runHistory(1, async (history, a, b) => {
+    const widen = "ALTER TABLE visit ADD weight DEFAULT 1; ALTER TABLE role ADD weight DEFAULT 1";
+    history.write(a, visitSql(a.name));
+    await history.cluster.run(5_000);
+    history.write(b, `${visitSql(b.name)}; ${widen}`);
+    await history.cluster.run(5_000);
+    for (const node of history.cluster.nodes) if (node !== b) history.write(node, `${FIRST_USE}; ${widen}`, [node.app]);
+    await history.assertResults(FIRST_USE_RESULTS);
+  }, false));
 
 test("rows that differ only in a token both survive a rebuild that two nodes have run", () =>
   runHistory(1, async (history, a, b) => {

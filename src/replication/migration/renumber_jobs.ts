@@ -6,7 +6,6 @@ import { fold, id } from "../../sqlite/driver/quote.ts";
 import { IdMoves, type MovedRow } from "../../sqlite/image/move_ids.ts";
 import {
   createRecordTest,
-  describeSeed,
   listCollisions,
   type PendingInsert,
   readDeletedInserts,
@@ -102,19 +101,19 @@ function addRivals({ rivals, own }: TableRivals, table: Table, rows: TableChange
   const isUnique = (column: string) => table.uniques.some(({ terms }) => terms.some(({ sql }) => sql === id(column)));
   const uniqueIndexes = table.columns.map((column) => isUnique(column) ? rows.columns.indexOf(column) : -1);
   const indexes = table.columns.map((column) => rows.columns.indexOf(column));
+  const columns = [...indexes.keys()].filter((column) => indexes[column] !== -1);
   for (const change of rows.changes.filter(({ op }) => op !== OP_DELETE)) {
     const rowId = change.values[rows.key[0]!];
     if (typeof rowId !== "bigint" || rowId >= MANAGED_ID_LIMIT) continue;
     if (change.op === OP_INSERT && !rivals.has(rowId)) {
-      const origins = own.has(rowId) ? [own.get(rowId)!.origin, readIdOrigin(change)] : [];
-      const mayBeSeed = origins.some((origin) => origin !== "generated");
-      // Seeds cannot be compared after a further migration.
-      const origin = origins.includes("initial") && indexes.includes(-1) ? "chosen" : readIdOrigin(change);
+      const origin = readIdOrigin(change);
+      const mayBeSeed = own.has(rowId) && (origin !== "generated" || own.get(rowId)!.origin !== "generated");
       const values = uniqueIndexes.map((index) => copyValue(change.values[index] ?? null));
-      rivals.set(rowId, { origin, stamp: change.stamp, values, versions: mayBeSeed ? new Set() : undefined });
+      const versions = mayBeSeed ? { columns, rows: new Set<string>() } : undefined;
+      rivals.set(rowId, { origin, stamp: change.stamp, values, versions });
     }
-    const version = indexes.map((index) => change.values[index] ?? null);
-    rivals.get(rowId)?.versions?.add(serializeKey(version, [])).add(describeSeed(table, version));
+    const versions = rivals.get(rowId)?.versions;
+    versions?.rows.add(serializeKey(versions.columns.map((column) => change.values[indexes[column]!] ?? null), []));
   }
 }
 
@@ -165,7 +164,7 @@ export function renumberLostRows(context: JobContext, { snapshotPath, moved, gen
       const [finder, deleted] = [new RowFinder(db, table, schema.encoding), readPendingDeletes(db, table)];
       const colliding = ids.filter((rowId) => {
         const [row, rival] = [finder.read([rowId]), rivals.get(rowId)];
-        return row === undefined ? deleted.has(rowId) : rival === undefined || !isSameRecord(row, rival, false);
+        return row === undefined ? deleted.has(rowId) : rival === undefined || !isSameRecord(row, rival);
       });
       return moves.moveToUnusedIds(table, colliding, ids.reduce(larger, BigInt(highestIds[name] ?? 0)));
     };

@@ -185,7 +185,7 @@ export class IdAlignment {
     const ids = [...rows.keys()].filter((one) => !isNewTable || (one >= 1n && one <= limit));
     const isGenerated = (one: bigint) => one > (ownLastId ?? one) && (isNewTable || one === 1n || hasId(one - 1n));
     this.unmanaged.set(table, ids.filter(isGenerated));
-    const isSeed = (one: bigint) => isNewTable && isSameRecord(rows.get(one)!, rivals.get(one)!, true);
+    const isSeed = (one: bigint) => isNewTable && isSameRecord(rows.get(one)!, rivals.get(one)!);
     return ids.filter((one) => rivals.has(one) && !isSeed(one));
   }
 

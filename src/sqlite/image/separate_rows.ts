@@ -4,7 +4,7 @@
  */
 import type { Database } from "../../core/database_interface.ts";
 import { MAX_ID_BLOCK } from "../../core/defaults.ts";
-import { OP_DELETE, OP_INSERT, type SqlValue, toDisplayValue } from "../../wire/change.ts";
+import { OP_DELETE, OP_INSERT, type SqlValue } from "../../wire/change.ts";
 import { areSeparateInserts, type IdOrigin, isSameStamp, unmarkStamp } from "../../wire/id_origin.ts";
 import { serializeKey } from "../../wire/row_key.ts";
 import type { Table } from "../catalog/introspect.ts";
@@ -19,23 +19,14 @@ import { chooseLargerBlock } from "../metadata/id_overruns.ts";
 import { IdSequences, isAutoincrement } from "../metadata/id_partitions.ts";
 import type { IdMoves } from "./move_ids.ts";
 
-/** Matches a date with an optional time, a time of day, a Unix time in any unit, or a Julian day. */
-const TIME = /^(\d{4}-\d\d-\d\d([T ]\d[\d:. +-]*(Z|UTC)?)?|\d\d:\d\d:\d\d|([12]\d{9}(\d{3}){0,3}|24\d{5})(\.\d+)?)$/;
-/**
- * Matches a UUID, a random key or a hash. When in doubt, a value is no token: a seed that is kept twice is reported and
- * easy to delete, whereas the children of a merged row belong to another.
- */
-const TOKEN = /^([\da-fA-F-]{16,}|(?=\D*\d)[\w+/=-]{20,}|[\w:]*\$[\w+/=$.,-]{20,})$/;
-const MAX_TOKEN_BYTES = 64;
-
 /** A row that precedes this node's pending entries. Its values are in the order of the local columns. */
 export interface Rival {
   readonly origin: IdOrigin;
   readonly values: readonly SqlValue[];
   /** Without the stamp of its entry, an equal row is taken for the same insert. */
   readonly stamp?: bigint | undefined;
-  /** If either row may be a seed, each version of this one, serialized both whole and by `describeSeed`. */
-  readonly versions?: Set<string> | undefined;
+  /** If either row may be a seed, each version of this one, serialized in the local `columns` that its insert had. */
+  readonly versions?: { readonly columns: readonly number[]; readonly rows: Set<string> } | undefined;
 }
 
 export interface PendingInsert {
@@ -124,8 +115,7 @@ export function listCollisions(
   for (const version of versions) {
     const values = readExact(version, 0, table.columns.length, installed.schema.encoding);
     const rowId = values[table.keyIndexes[0]!] as bigint;
-    const mayBeSeed = isNewTable || [inserts, rivals].some((rows) => rows.get(rowId)!.origin === "initial");
-    if (isSameRecord(values, rivals.get(rowId)!, mayBeSeed)) colliding.delete(rowId);
+    if (isSameRecord(values, rivals.get(rowId)!)) colliding.delete(rowId);
   }
   const selectRow = db.prepare(`SELECT 1 FROM main.${id(table.name)} WHERE ${id(table.key[0]!)} = ?`);
   const isOwn = (one: bigint) => inserts.has(one);
@@ -154,35 +144,19 @@ function findNeededBlock(
   return longest === 0 ? 0 : chooseLargerBlock(longest, block);
 }
 
-/**
- * Serializes a row without its times and tokens, in which two nodes' versions of a seed differ. A row that has nothing
- * else, such as a cart with a UUID, keeps them, because its ID alone does not show that it is a seed.
- */
-export function describeSeed({ keyIndexes }: Table, values: readonly SqlValue[]): string {
-  const isGenerated = (value: SqlValue) =>
-    value instanceof Uint8Array
-      ? value.length <= MAX_TOKEN_BYTES
-      : [TIME, TOKEN].some((pattern) => pattern.test(String(toDisplayValue(value))));
-  const hasContent = values.some((value, column) => column !== keyIndexes[0] && value !== null && !isGenerated(value));
-  return serializeKey(values.map((value) => hasContent && isGenerated(value) ? new Uint8Array() : value), []);
-}
-
 /** Rows with a common UNIQUE value are one record, unless it includes a reference, which may be about to move. */
-export function createRecordTest(
-  table: Table,
-  moves: IdMoves,
-): (values: readonly SqlValue[], rival: Rival, mayBeSeed: boolean) => boolean {
+export function createRecordTest(table: Table, moves: IdMoves): (values: readonly SqlValue[], rival: Rival) => boolean {
   const findColumn = (sql: string) =>
     table.columns.findIndex((name) => id(name) === sql && name !== table.key[0] && !moves.isReference(table, name));
   const uniques = table.uniques.filter(({ where }) => where === null)
     .map(({ terms }) => terms.map(({ sql }) => findColumn(sql))).filter((columns) => !columns.includes(-1));
-  return (values, rival, mayBeSeed) => {
+  return (values, rival) => {
     const isEqualIn = (column: number) =>
       serializeKey([values[column]!], []) === serializeKey([rival.values[column]!], []);
     if (rival.stamp === undefined && values.keys().every(isEqualIn)) return true;
-    const seed = mayBeSeed ? describeSeed(table, values) : undefined;
-    if (rival.stamp === undefined && mayBeSeed && seed === describeSeed(table, rival.values)) return true;
-    if (rival.versions?.has(seed ?? serializeKey(values, []))) return true;
+    if (rival.versions?.rows.has(serializeKey(rival.versions.columns.map((column) => values[column]!), []))) {
+      return true;
+    }
     return uniques.some((columns) => columns.every((column) => values[column] !== null && isEqualIn(column)));
   };
 }
