@@ -2,6 +2,7 @@
 import type { Database } from "../core/database_interface.ts";
 import { CHANGED_PATHS_TABLE, getExclusionReason, isMirror, type TablePatterns } from "../core/table_filter.ts";
 import { canAddAutoincrement, withAutoincrement } from "../sqlite/catalog/autoincrement.ts";
+import { listUntriggeredIndexes, REBUILD_ADVICE, rebuildSql } from "../sqlite/catalog/derived_tables.ts";
 import { readForeignKeys } from "../sqlite/catalog/foreign_keys.ts";
 import { hasInternalTables } from "../sqlite/catalog/internal_tables.ts";
 import { readSchema, type Schema, type SkippedTable, type Table } from "../sqlite/catalog/introspect.ts";
@@ -41,6 +42,7 @@ import {
 
 /** A trial edit takes a millisecond and rarely fails. Further tables are only parsed, and `--fix` still tries each. */
 const MAX_TRIAL_EDITS = 50;
+const OUTDATED_INDEX = `It may be outdated after a restore or another node's write; ${REBUILD_ADVICE}:`;
 
 /** The settings to assume for a database on which Marmot has never run. */
 export interface TableSettings extends TablePatterns {
@@ -80,11 +82,15 @@ export function checkSchema(db: Database, settings: TableSettings, excluded: rea
   const reported = areMirrorsEnabled(db, "triggeredTables")
     ? unreplicated.filter(({ reason }) => reason !== TRIGGERED_REASON)
     : omitDerivedTables(unreplicated, objects);
+  const indexes = new Set(listUntriggeredIndexes(db).map(({ name }) => name));
   return {
     ...checkKeys(db, schema, tables, findCollidingTables(db, schema, patterns)),
     ...!hasInternalTables(db) && readInitialPolicy(db, settings.ids).all && { colliding_ids: [] },
-    unreplicated_tables: reported.sort((a, b) => a.name < b.name ? -1 : 1)
-      .map(({ name, reason }) => ({ table: name, detail: reason })),
+    unreplicated_tables: reported.sort((a, b) => a.name < b.name ? -1 : 1).map(({ name, reason }) =>
+      indexes.has(name)
+        ? { table: name, detail: `${reason}. ${OUTDATED_INDEX}`, sql: rebuildSql(name) }
+        : { table: name, detail: reason }
+    ),
     contended_unique: describe(tables, (table) => findContendedKeys(table, getForeignKeys(table)).join("; ")),
     application_ids: describe(tables, (table) => recognizeApplicationIds(table, getForeignKeys(table))),
     counter_columns: describe(tables, (table) => findCounterColumns(table, listSums(table)).join(", ")),

@@ -31,7 +31,7 @@ export interface TableState {
   readonly name: string;
   /**
    * A "derived" table is a virtual table that triggers on captured tables fill, so replaying changes updates it, or an
-   * index that a restore rebuilds. "schema" entries have no rows: views and `PRAGMA user_version`.
+   * index with external content. "schema" entries have no rows: views and `PRAGMA user_version`.
    */
   readonly kind: "captured" | "uncaptured" | "derived" | "schema";
   /** Digest of the SQL of the table, its indexes and the application's triggers. */

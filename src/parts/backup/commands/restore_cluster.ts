@@ -430,7 +430,7 @@ function describeRestore({ time, snapshot }: RecoveryPoint, outcome: RestoreOutc
   }
   const indexes = snapshot.tables?.filter(({ rebuiltFrom }) => rebuiltFrom !== undefined).map(({ name }) => name) ?? [];
   if (rows !== "" && indexes.length > 0) {
-    lines.push(`No trigger maintains these search indexes, so rebuild them on each node: ${indexes.join(", ")}.`);
+    lines.push(`No trigger maintains these search indexes, so reindex them on each node: ${indexes.join(", ")}.`);
   }
   const json = {
     dryRun: false,

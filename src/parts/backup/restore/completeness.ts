@@ -62,9 +62,9 @@ export function describeUnarchived({ tables = [], node, time }: Manifest): strin
   const labels = {
     uncaptured: `Not replicated, so only as new as the snapshot (node ${node.slice(0, SHORT_ID_LENGTH)}, ${time})`,
     derived: "Updated only by triggers after the snapshot",
-    rebuilt: "Search indexes that a restore rebuilds from their content",
+    index: "Search indexes without triggers, so only as new as the snapshot",
   };
-  const groups = Map.groupBy(tables, ({ kind, rebuiltFrom }): string => rebuiltFrom === undefined ? kind : "rebuilt");
+  const groups = Map.groupBy(tables, ({ kind, rebuiltFrom }): string => rebuiltFrom === undefined ? kind : "index");
   return Object.entries(labels).flatMap(([group, label]) => {
     const names = (groups.get(group) ?? []).map(({ name }) => name).filter((name) => !isUncapturedHistoryTable(name));
     return names.length === 0 ? [] : [`${label}: ${names.join(", ")}`];

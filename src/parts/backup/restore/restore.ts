@@ -7,12 +7,16 @@ import { readFreeBytes } from "../../../runtime/free_space.ts";
 import { isRunning, removeDatabase, toCommandError } from "../../../state/data_directory.ts";
 import { withProgress } from "../../../core/progress.ts";
 import type { Log, Runtime } from "../../../core/runtime_interface.ts";
-import { isStatementRejected, openDatabase, sqliteProblem, transaction } from "../../../sqlite/driver/connection.ts";
+import { isStatementRejected, openDatabase, sqliteProblem } from "../../../sqlite/driver/connection.ts";
 import { journalMode, switchToWal } from "../../../sqlite/driver/pragmas.ts";
 import { checkIntegrity, disableWal, eraseInternalTables, isDamage } from "../../../sqlite/copy/finalize_restore.ts";
 import { fold } from "../../../sqlite/driver/quote.ts";
-import { listUntriggeredIndexes } from "../../../sqlite/catalog/derived_tables.ts";
-import { rebuildIndexes } from "../../../sqlite/image/local_effects.ts";
+import {
+  listUntriggeredIndexes,
+  matchesContent,
+  REBUILD_ADVICE,
+  rebuildSql,
+} from "../../../sqlite/catalog/derived_tables.ts";
 import type { Store } from "../../../core/store_interface.ts";
 import { damagedSnapshotError, type Manifest } from "../../../snapshot/manifest.ts";
 import { findRecoveryPoint, type RecoveryPoint, type RecoveryTarget } from "./recovery_points.ts";
@@ -28,8 +32,8 @@ const REPLACE_BUSY_TIMEOUT_MS = 1_000;
 /** Covers the page numbers and checksums in a journal. */
 const JOURNAL_OVERHEAD = 1.02;
 const UNCHECKED_WARNING = "cannot fully check the restored database without the application's functions or collations";
-const OUTDATED_INDEX_WARNING = "cannot rebuild a search index, which may need an extension of the application; it is " +
-  "only as new as the snapshot until the application rebuilds it";
+const OUTDATED_INDEX_WARNING =
+  `the restored search index is that of the snapshot, and may be outdated; ${REBUILD_ADVICE}`;
 const DIRECTORY_RENAMED_WARNING =
   "renamed the previous data directory because its broker holds the old cluster's changes";
 
@@ -79,11 +83,11 @@ export async function stageRestore(options: RestoreOptions): Promise<RestoreResu
     const { snapshot, messages } = point;
     const stale = await findStaleTables(store, snapshot, target, signal);
     let replayed: ReplayResult = { behind: snapshot.behind, hasMigrated: false };
-    let rebuilt: ReadonlySet<string> = new Set();
+    let indexes: ReadonlySet<string> = new Set();
     await stageSnapshot(to, snapshot, context, async (tempPath) => {
       if (messages !== undefined) replayed = await options.replay(tempPath, messages);
       options.inspect?.(tempPath);
-      rebuilt = finalizeDatabase(tempPath, runtime.log);
+      indexes = finalizeDatabase(tempPath, runtime.log);
       await withProgress(
         runtime,
         "checking integrity",
@@ -93,7 +97,7 @@ export async function stageRestore(options: RestoreOptions): Promise<RestoreResu
     });
     const { behind } = replayed;
     // Older versions report such an index as an unreplicated table.
-    const remaining = stale.filter(({ table, cause }) => cause === "schema" || !rebuilt.has(fold(table)));
+    const remaining = stale.filter(({ table, cause }) => cause === "schema" || !indexes.has(fold(table)));
     return { ...point, behind, incomplete: mergeIncomplete(omitMigrated(remaining, replayed), behind) };
   });
 }
@@ -157,17 +161,15 @@ export async function previewRestore(
   return { ...point, behind, incomplete: mergeIncomplete(stale, behind) };
 }
 
-/** Removes the internal tables, and rebuilds the search indexes that no trigger maintains. Returns their folded names. */
+/** Removes the internal tables, and checks the search indexes that no trigger maintains. Returns their folded names. */
 function finalizeDatabase(path: string, log: Log): Set<string> {
   using db = openDatabase(path);
   eraseInternalTables(db);
   const names = listUntriggeredIndexes(db).map(({ name }) => name);
-  const rebuilt = transaction(db, "IMMEDIATE", () => rebuildIndexes(db, ({ name }) => names.includes(name)));
   for (const index of names) {
-    if (rebuilt.has(fold(index))) log.info("rebuilt a search index from its content", { index });
-    else log.warn(OUTDATED_INDEX_WARNING, { index });
+    if (!matchesContent(db, index)) log.warn(`${OUTDATED_INDEX_WARNING}: ${rebuildSql(index)}`, { index });
   }
-  return rebuilt;
+  return new Set(names.map(fold));
 }
 
 async function requireIntegrity(
