@@ -212,7 +212,7 @@ class SupervisedServer implements EmbeddedServer {
   readonly #logThrottle = new LogThrottle(LOG_REPEAT_INTERVAL_MS);
 
   constructor(
-    private readonly binary: NatsServerBinary,
+    private binary: NatsServerBinary,
     private readonly files: BrokerFiles,
     private readonly startPlan: StartPlan,
     private readonly log: Log,
@@ -371,6 +371,8 @@ class SupervisedServer implements EmbeddedServer {
       if (!await hasFreeSpace(this.files.folder)) continue;
       try {
         await stopOrphanedServers(this.files, this.log);
+        // The cache that holds the binary can be emptied at any time.
+        this.binary = await selectBinary(this.startPlan.options);
         await this.#launch();
         this.restarts++;
         const downMs = Math.round(performance.now() - downSince);
