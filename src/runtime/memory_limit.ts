@@ -11,7 +11,11 @@ export const MEMORY_PARTS = 5;
 
 /** Both versions of control groups: the line in /proc/self/cgroup, the line in /proc/self/mountinfo, and the limits. */
 const HIERARCHIES = [
-  { group: /^\d+:[^:]*\bmemory\b[^:]*:(.*)$/m, mount: / - cgroup \S+ \S*\bmemory\b/, files: ["memory.limit_in_bytes"] },
+  {
+    group: /^\d+:[^:]*\bmemory\b[^:]*:(.*)$/m,
+    mount: / - cgroup \S+ \S*\bmemory\b/,
+    files: ["memory.limit_in_bytes", "memory.stat"],
+  },
   { group: /^0::(.*)$/m, mount: / - cgroup2 /, files: ["memory.max", "memory.high"] },
 ];
 
@@ -26,7 +30,7 @@ export function hasLittleMemory(): boolean {
   return getMemoryLimit() < SMALL_LIMIT_BYTES;
 }
 
-/** Returns the lowest limit of this process's control group and its visible ancestors, or Infinity if there is none. */
+/** Returns the lowest limit of this process's control group and its known ancestors, or Infinity if there is none. */
 export function readControlGroupLimit(read: (path: string) => string = readIfAvailable): number {
   const groups = read("/proc/self/cgroup");
   const mounts = read("/proc/self/mountinfo").split("\n");
@@ -37,7 +41,12 @@ export function readControlGroupLimit(read: (path: string) => string = readIfAva
     return folders.flatMap((folder) => files.map((name) => join(folder, name)));
   });
   // A group without a limit has "max", a huge number or no such file.
-  return Math.min(...paths.map((path) => Number(read(path))).filter((bytes) => bytes > 0));
+  return Math.min(...paths.map((path) => parseLimit(read(path))).filter((bytes) => bytes > 0));
+}
+
+/** The statistics of version 1 also reveal the limit of an ancestor that a container cannot see. */
+function parseLimit(text: string): number {
+  return Number(/^hierarchical_memory_limit (\d+)$/m.exec(text)?.[1] ?? text);
 }
 
 /** Lists the folders of a group and its ancestors. A container may have mounted only its own part of the hierarchy. */

@@ -12,7 +12,11 @@ import {
 import type { Store } from "../../../src/core/store_interface.ts";
 import { EncryptedStore } from "../../../src/parts/backup/stores/encrypted.ts";
 import { FilesystemStore } from "../../../src/snapshot/filesystem_store.ts";
-import { decryptWithPassphrases, encryptWithPassphrase } from "../../../src/parts/backup/stores/passphrase.ts";
+import {
+  decryptWithPassphrases,
+  encryptWithPassphrase,
+  requireMemory,
+} from "../../../src/parts/backup/stores/passphrase.ts";
 import { type TempFolder, tempFolder } from "../../harness/tmp.ts";
 
 const SIGNAL = new AbortController().signal;
@@ -102,14 +106,6 @@ async function openWithFile(folder: TempFolder, store: string, text: string): Pr
   return await openConfiguredStore(await readConfig(flags, environment), environment);
 }
 
-test("encrypts the key of a new store with work factor 18", async () => {
-  await using folder = await tempFolder();
-  mkdirSync(folder.file("store"));
-  await (await openWithFile(folder, folder.file("store"), "secret\n")).put(NAMES[0]!, DATA, SIGNAL);
-  const [key] = readdirSync(folder.file("store", "keys"));
-  assert.match(readFileSync(folder.file("store", "keys", key!), "latin1"), /^-> scrypt \S+ 18$/m);
-});
-
 test("ignores trailing blank lines in a passphrase file, unless the store was encrypted with them", async () => {
   await using folder = await tempFolder();
   const cases = [
@@ -136,4 +132,20 @@ test("ignores trailing blank lines in token files", async () => {
   const config = await readConfig(flags, { variables: {}, directory: folder.path });
   assert.deepEqual(resolveNatsAuth(config), { kind: "token", token: "token" });
   assert.equal((resolveHttpOptions(config))?.token, "token");
+});
+
+test("only a passphrase of at least 32 characters gives a new store the lower work factor", async () => {
+  for (const [passphrase, factor] of [["a".repeat(32), 16], ["🔑".repeat(31), 18]] as const) {
+    await using folder = await tempFolder();
+    await new EncryptedStore(new FilesystemStore(folder.path), [passphrase]).put(NAMES[0]!, DATA, SIGNAL);
+    const key = readFileSync(folder.file("keys", readdirSync(folder.file("keys"))[0]!), "latin1");
+    assert.match(key, new RegExp(`-> scrypt \\S+ ${factor}\n`));
+  }
+});
+
+test("a key that exceeds the memory limit is refused with the remedies that apply", () => {
+  requireMemory(16, 200e6);
+  requireMemory(18, 400e6);
+  assert.throws(() => requireMemory(18, 230e6), /of memory, but the limit is .* at least 32 characters\.$/);
+  assert.throws(() => requireMemory(16, 100e6), /Raise the limit\.$/);
 });

@@ -40,3 +40,11 @@ test("there is no limit without control groups, or if none sets one", () => {
   assert.equal(readLimit("", "", {}), Infinity);
   assert.equal(readLimit("0::/a\n", VERSION_2_MOUNT, { "a/memory.max": "max" }), Infinity);
 });
+
+test("a version 1 container finds the limit of a hidden ancestor in its statistics", () => {
+  const limits = {
+    "memory/memory.limit_in_bytes": "9223372036854771712",
+    "memory/memory.stat": "cache 7\nhierarchical_memory_limit 500\nhierarchical_memsw_limit 900",
+  };
+  assert.equal(readLimit("4:memory:/ecs/task/a\n", describeVersion1Mounts("/ecs/task/a"), limits), 500);
+});

@@ -24,9 +24,6 @@ const KEY_MISSING =
 const loadAge = () => import("age-encryption");
 const loadPassphraseCipher = () => import("./passphrase.ts");
 
-/** The default of the age tools. Deriving a key takes about a second and 256 MiB. */
-const WORK_FACTOR = 18;
-
 interface Keyring {
   /** Comma-separated names of the loaded keys. */
   readonly keyNames: string;
@@ -49,7 +46,7 @@ export class EncryptedStore implements Store {
   constructor(
     private readonly inner: Store,
     private readonly passphrases: readonly string[],
-    private readonly workFactor: number = WORK_FACTOR,
+    private readonly workFactor?: number,
   ) {
     this.description = inner.description;
   }
@@ -188,6 +185,7 @@ export class EncryptedStore implements Store {
       this.keyCache.set(name, { stored, identity });
       return identity;
     } catch (cause) {
+      if (cause instanceof MarmotError) throw cause;
       throw this.storeError("the passphrase is incorrect, or the store's keys are damaged", { cause });
     }
   }

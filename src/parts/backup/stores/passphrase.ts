@@ -6,7 +6,9 @@ import { Buffer } from "node:buffer";
 import { randomBytes, scrypt } from "node:crypto";
 import { chacha20poly1305 } from "@noble/ciphers/chacha.js";
 import { Decrypter, Encrypter, Stanza } from "age-encryption";
-import { unlessFailing } from "../../../core/errors.ts";
+import { EXIT, MarmotError, unlessFailing } from "../../../core/errors.ts";
+import { formatBytes } from "../../../core/format.ts";
+import { getMemoryLimit } from "../../../runtime/memory_limit.ts";
 
 const SALT_LABEL = "age-encryption.org/v1/scrypt";
 const SALT_BYTES = 16;
@@ -15,9 +17,17 @@ const NONCE_BYTES = 12;
 const BLOCK_SIZE = 8;
 /** A damaged key must not exhaust the machine's memory. This factor needs 1 GiB. */
 const MAX_WORK_FACTOR = 20;
+/** The default of the age tools. Deriving a key takes about a second and 256 MiB. */
+const WORK_FACTOR = 18;
+/** Takes 64 MiB. It makes guessing four times cheaper, which a long passphrase outweighs. */
+const LONG_PASSPHRASE_WORK_FACTOR = 16;
+const LONG_PASSPHRASE_CHARACTERS = 32;
+/** The least that the rest of the process needs. */
+const PROCESS_BYTES = 48 * 2 ** 20;
 
 /** @param workFactor The base-2 logarithm of scrypt's cost parameter. */
-export function encryptWithPassphrase(text: string, passphrase: string, workFactor: number): Promise<Uint8Array> {
+export function encryptWithPassphrase(text: string, passphrase: string, workFactor?: number): Promise<Uint8Array> {
+  workFactor ??= [...passphrase].length >= LONG_PASSPHRASE_CHARACTERS ? LONG_PASSPHRASE_WORK_FACTOR : WORK_FACTOR;
   const encrypter = new Encrypter();
   encrypter.addRecipient({
     async wrapFileKey(fileKey) {
@@ -49,7 +59,20 @@ async function unwrapFileKey([stanza, ...others]: readonly Stanza[], passphrase:
   return unlessFailing(() => cipher.decrypt(stanza.body)) ?? null;
 }
 
+/** @throws MarmotError (refused) if the system would kill the process, without a message, for deriving such a key. */
+export function requireMemory(workFactor: number, limitBytes: number): void {
+  const neededBytes = 128 * BLOCK_SIZE * 2 ** workFactor + PROCESS_BYTES;
+  if (neededBytes <= limitBytes) return;
+  const alternative = `, or use a new store whose passphrase has at least ${LONG_PASSPHRASE_CHARACTERS} characters`;
+  throw new MarmotError(
+    `Cannot use the encrypted store: its key needs at least ${formatBytes(neededBytes)} of memory, but the limit is ` +
+      `${formatBytes(limitBytes)}. Raise the limit${workFactor > LONG_PASSPHRASE_WORK_FACTOR ? alternative : ""}.`,
+    EXIT.refused,
+  );
+}
+
 async function deriveCipher(passphrase: string, salt: Uint8Array, workFactor: number) {
+  requireMemory(workFactor, getMemoryLimit());
   const cost = 2 ** workFactor;
   // scrypt needs slightly more than 128 bytes per block, which exceeds the default limit.
   const options = { N: cost, r: BLOCK_SIZE, p: 1, maxmem: 192 * cost * BLOCK_SIZE };
