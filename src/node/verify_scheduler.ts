@@ -28,7 +28,6 @@ import { findOrphans, isCaughtUp } from "../doctor/orphan_check.ts";
 import type { NodeContext } from "./context.ts";
 import { isConclusive, listUncomparedTables, updateDifferingTables } from "./differing_tables.ts";
 import { toDisplayValue, toJsonValue } from "../wire/change.ts";
-import { DAMAGE_REASON } from "../state/damage_marker.ts";
 
 const EMPTY_SCHEDULE: VerifySchedule = { time: 0 };
 const SCHEDULE_KEY = jsonKey("verify", EMPTY_SCHEDULE);
@@ -454,7 +453,7 @@ class VerifyRun {
     );
     return {
       isEqual: finished !== null && incomplete.length === 0 && differences === 0 && unfinished.length === 0 &&
-        silent.size === 0 && !skipped.some(({ reason }) => reason === DAMAGE_REASON),
+        silent.size === 0 && !found?.hasFailedRead,
       finished,
       failure,
       nodes: this.nodes.map(({ id, name }) => ({ id, name })),

@@ -51,6 +51,8 @@ export interface ChunkResponse extends Omit<ChunkFields, "shape"> {
   readonly kind: "answer";
   /** The reason why the responding node cannot compare the table, or null. */
   readonly cannot: string | null;
+  /** Set if that reason is an error. Version 0.11 and earlier never set it. */
+  readonly hasFailed?: true;
   /** The digest sum of each bucket, as 16 hex digits. */
   readonly sums: readonly string[];
   readonly count: number;

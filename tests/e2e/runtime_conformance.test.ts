@@ -1,12 +1,17 @@
-/** Repeats the tests of files, sockets and timers on the version of Deno or Bun that the executable contains. */
+/** Repeats the tests of files, SQLite, sockets and timers on the version of Deno or Bun that the executable contains. */
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { findProgramRuntime } from "../../scripts/program_runtime.ts";
 import { runProgram } from "../harness/process.ts";
 import { marmotCommand, PROJECT } from "../harness/runtime.ts";
 
-const FILES = ["runtime/runtime_files", "runtime/runtime_sockets", "runtime/runtime_timers", "http/streamed_response"]
-  .map((name) => `./tests/unit/${name}.test.ts`);
+const FILES = [
+  "runtime/runtime_files",
+  "runtime/runtime_sockets",
+  "runtime/runtime_sqlite",
+  "runtime/runtime_timers",
+  "http/streamed_response",
+].map((name) => `./tests/unit/${name}.test.ts`);
 const TIMEOUT_MS = 300_000;
 const TEST_ARGUMENTS = {
   // Another version of Deno must not relink the packages that other tests are using.
@@ -14,7 +19,7 @@ const TEST_ARGUMENTS = {
   bun: ["test", "--isolate", `--timeout=${TIMEOUT_MS}`],
 };
 
-test("the executable's runtime handles files, sockets and timers as Marmot assumes", async () => {
+test("the executable's runtime handles files, SQLite, sockets and timers as Marmot assumes", async () => {
   const { name, program } = await findProgramRuntime(marmotCommand());
   // The last file inspects all sockets of its process.
   for (const files of [FILES, ["./tests/broker/no_delay.test.ts"]]) {

@@ -4,7 +4,7 @@ import { chmod, readdir } from "node:fs/promises";
 import { join } from "node:path";
 import { nkeys } from "@nats-io/transport-node";
 import * as v from "valibot";
-import { EXIT, MarmotError } from "../../core/errors.ts";
+import { errorCode, errorMessage, EXIT, MarmotError } from "../../core/errors.ts";
 import { createDirectoryDurably, writeFileAtomic } from "../../runtime/atomic_file.ts";
 import { PRIVATE_DIRECTORY_MODE, PRIVATE_FILE_MODE, readIfExists } from "../../runtime/files.ts";
 
@@ -104,9 +104,17 @@ export function generateServerName(): string {
   return `marmot-${randomBytes(NAME_BYTES).toString("hex")}`;
 }
 
-/** Returns true if the store contains streams, which tie the broker to the mode that created them. */
+/**
+ * Returns true if the store contains streams, which tie the broker to the mode that created them.
+ * @throws MarmotError (broker) if the store cannot be read
+ */
 export async function hasStreams(files: BrokerFiles): Promise<boolean> {
-  const streams = await readdir(join(files.store, "$G", "streams")).catch(() => []);
+  const streams = await readdir(join(files.store, "$G", "streams")).catch((cause) => {
+    if (errorCode(cause) === "ENOENT") return [];
+    const message = `Cannot start the embedded broker: its store cannot be read (${errorMessage(cause)}). ` +
+      `Check the owner of ${files.store} and its disk.`;
+    throw new MarmotError(message, EXIT.broker, { cause });
+  });
   return streams.length > 0;
 }
 

@@ -48,19 +48,22 @@ export function buildChunkResponse(
       : digestChunk(shard, request, table, node);
     return { ...header, ...body, cannot: null };
   } catch (error) {
-    if (sqliteProblem(error) === "corrupt") {
-      markDamaged(node.dbPath);
-      return { ...header, ...EMPTY_BODY, cannot: DAMAGE_REASON };
-    }
-    if (error instanceof SchemaChangedError || sqliteProblem(error) !== "other") return undefined;
-    // This runs after an apply transaction has committed, so a bug is reported to the requester instead of thrown.
-    const stack = error instanceof Error ? error.stack : errorMessage(error);
-    return {
-      ...header,
-      ...EMPTY_BODY,
-      cannot: isStatementRejected(error) ? error.message : `internal error: ${stack}`,
-    };
+    if (isTransientReadError(error)) return undefined;
+    if (sqliteProblem(error) === "corrupt") markDamaged(node.dbPath);
+    // This runs after an apply transaction has committed, so even a bug is reported to the requester instead of thrown.
+    return { ...header, ...EMPTY_BODY, cannot: describeReadError(error), hasFailed: true };
   }
+}
+
+export function isTransientReadError(error: unknown): boolean {
+  return error instanceof SchemaChangedError || ["busy", "schema changed"].includes(sqliteProblem(error));
+}
+
+function describeReadError(error: unknown): string {
+  if (sqliteProblem(error) === "corrupt") return DAMAGE_REASON;
+  if (sqliteProblem(error) !== "other") return `${errorMessage(error)}; the disk of that node may be full or failing`;
+  if (isStatementRejected(error)) return error.message;
+  return `internal error: ${error instanceof Error ? error.stack : errorMessage(error)}`;
 }
 
 /** Returns the local table to compare, or the reason why this node cannot compare it. */

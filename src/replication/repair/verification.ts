@@ -1,13 +1,14 @@
 /** Runs a verification: compares tables across nodes chunk by chunk and reports the rows that differ. */
 import type { Clock } from "../../core/runtime_interface.ts";
-import { sqliteProblem } from "../../sqlite/driver/connection.ts";
 import { fold } from "../../sqlite/driver/quote.ts";
 import { sleepUntilWoken } from "../../core/async.ts";
 import type { SqlValue, TableShape } from "../../wire/change.ts";
 import { type ChunkResponse, type KeyDigest, ROW_MISSING, ROW_PENDING } from "../../wire/verify_codec.ts";
 import { serializeKey } from "../../wire/row_key.ts";
 import { type ChunkExchange, MAX_QUEUED_MESSAGES, type Recipients } from "./chunk_exchange.ts";
-import { type RepairContext, SchemaChangedError } from "./context.ts";
+import { isTransientReadError } from "./chunk_digest.ts";
+import type { RepairContext } from "./context.ts";
+import { DAMAGE_REASON } from "../../state/damage_marker.ts";
 import { toApplicationName } from "../../core/table_filter.ts";
 
 /** The initial and maximum chunk size. A chunk shrinks if a node cannot read it in time. */
@@ -84,6 +85,8 @@ export interface VerificationResult {
   readonly silent: Set<string>;
   /** The reasons why nodes could not compare tables, keyed by table and node. */
   readonly skipped: Map<string, { readonly table: string; readonly node: string; readonly reason: string }>;
+  /** True if one of those reasons is an error. */
+  hasFailedRead: boolean;
   /** Tables in which a single node differs from all other nodes. Despite the name, they have not been repaired. */
   readonly settled: { readonly table: string; readonly node: string }[];
 }
@@ -132,6 +135,7 @@ export class Verification {
     published: 0,
     silent: new Set(),
     skipped: new Map(),
+    hasFailedRead: false,
     settled: [],
   };
 
@@ -238,13 +242,13 @@ export class Verification {
     }
   }
 
-  /** Calls `read` until it no longer fails because of a lock, a schema change or another transient error. */
+  /** Calls `read` until it no longer fails because of a lock or a schema change. */
   private async readWithRetry<T>(read: () => T, signal: AbortSignal): Promise<T> {
     for (;;) {
       try {
         return read();
       } catch (error) {
-        if (!(error instanceof SchemaChangedError) && ["other", "corrupt"].includes(sqliteProblem(error))) throw error;
+        if (!isTransientReadError(error)) throw error;
         await this.context.clock.sleep(BUSY_RETRY_MS, signal);
       }
     }
@@ -385,9 +389,10 @@ export class Verification {
     const responses = await exchange.sendRequest(shard, { ...request, shape }, { ...plan, members }, signal);
     for (const member of members) if (!responses.has(member)) result.silent.add(member);
     const usable = new Map(responses);
-    for (const [node, { cannot }] of responses) {
+    for (const [node, { cannot, hasFailed }] of responses) {
       if (cannot === null) continue;
       this.recordSkipped(shape.table, node, cannot);
+      if (hasFailed || cannot === DAMAGE_REASON) result.hasFailedRead = true;
       usable.delete(node);
     }
     return usable;

@@ -18,11 +18,13 @@ import { IS_ENTRY, logName, valueColumn } from "./triggers.ts";
 const MAX_WINDOW_BYTES = 8 * 1024 * 1024;
 const MAX_READ_ENTRIES = 512;
 
+type Counts = Map<number, { readonly stamp: bigint; readonly count: number }>;
+
 export class CopyCounter {
   private readonly stored: RowMatcher;
   private readonly logged: RowMatcher;
   /** The counts of a window of entries, by `seq`. They stay valid because remote changes skip pending rows. */
-  private counts = new Map<number, { readonly stamp: bigint; readonly count: number }>();
+  private counts: Counts = new Map();
 
   /** @param installedVersion returns the `PRAGMA schema_version` for which `table` is valid */
   constructor(
@@ -41,7 +43,7 @@ export class CopyCounter {
    */
   complete(entry: StoredEntry, entries: EntryReader): StoredEntry {
     if (this.counts.get(entry.seq)?.stamp !== entry.stamp) {
-      transaction(this.db, "DEFERRED", () => this.countWindow(entry.seq, entries));
+      this.counts = transaction(this.db, "DEFERRED", () => this.countWindow(entry.seq, entries));
     }
     const counted = this.counts.get(entry.seq);
     if (counted?.stamp !== entry.stamp) throw new BusyError("the change log is changing");
@@ -49,7 +51,7 @@ export class CopyCounter {
     return { ...entry, op, values: entry.values.with(0, BigInt(counted.count)) };
   }
 
-  private countWindow(first: number, entries: EntryReader): void {
+  private countWindow(first: number, entries: EntryReader): Counts {
     if (schemaVersion(this.db) !== this.installedVersion()) throw new BusyError("the schema is changing");
     const window = readWindow(first, entries);
     const keys = window.map(({ values }) => this.table.keyIndexes.map((column) => values[column]!));
@@ -59,13 +61,14 @@ export class CopyCounter {
     // REPLACE deletes rows without firing triggers. A row that was replaced later must still be published, so that it
     // displaces the same rows on other nodes as it did here.
     const mayBeReplaced = this.table.uniques.length > 0;
-    this.counts = new Map();
+    const counts: Counts = new Map();
     for (let i = window.length - 1; i >= 0; i--) {
       const { seq, op, stamp, values } = window[i]!;
       const count = copies.get(names[i]!)!;
-      this.counts.set(seq, { stamp, count: Math.max(mayBeReplaced && op !== OP_DELETE ? 1 : 0, count) });
+      counts.set(seq, { stamp, count: Math.max(mayBeReplaced && op !== OP_DELETE ? 1 : 0, count) });
       copies.set(names[i]!, count - computeDelta(op, values[0]!));
     }
+    return counts;
   }
 
   /** Returns the number of copies that each row had just after the entry `seq`. */

@@ -1,5 +1,8 @@
 /** Implements `Database` with node:sqlite, and provides transaction helpers and SQLite error classification. */
+import { randomUUID } from "node:crypto";
 import { existsSync } from "node:fs";
+import { dirname, resolve } from "node:path";
+import { env } from "node:process";
 import { DatabaseSync, type SQLInputValue, type StatementSync } from "node:sqlite";
 import type {
   Authorizer,
@@ -10,6 +13,7 @@ import type {
   Statement,
 } from "../../core/database_interface.ts";
 import { journalMode } from "./pragmas.ts";
+import { quoteString } from "./quote.ts";
 import { statQuickly } from "../../runtime/statx.ts";
 import { ReaderWalGuard } from "./wal_guard.ts";
 import { EXIT, MarmotError, unlessFailing } from "../../core/errors.ts";
@@ -36,6 +40,9 @@ export const COMMAND_BUSY_TIMEOUT_MS = 10_000;
 
 /** The settings of a connection that outlast a suspension. */
 const LASTING_PRAGMAS = ["ignore_check_constraints", "query_only", "synchronous", "wal_autocheckpoint", "busy_timeout"];
+
+/** The values of the row that follows the last row of an iteration. No table contains this text. */
+const END_MARKER = randomUUID();
 
 export interface ConnectionOptions {
   /**
@@ -80,7 +87,21 @@ function connect(path: string, options: ConnectionOptions): DatabaseSync {
     timeout: options.busyTimeoutMs ?? 0,
   });
   if (options.readOnly) db.exec("PRAGMA query_only = ON");
+  placeTemporaryFiles(db, path);
   return db;
+}
+
+/**
+ * Sends SQLite's temporary files to the data directory, because the system's directory may be read-only or in memory.
+ * The setting applies to the whole process, so the first data directory keeps it for as long as it exists.
+ */
+function placeTemporaryFiles(db: DatabaseSync, path: string): void {
+  const folder = [`${path}-marmot`, dirname(path)].find((one) => one.endsWith("-marmot") && existsSync(one));
+  if (folder === undefined || env.SQLITE_TMPDIR) return;
+  const current = db.prepare("PRAGMA temp_store_directory").get()?.temp_store_directory;
+  if (typeof current === "string" && existsSync(current)) return;
+  // SQLite rejects a directory that this user cannot write to, and keeps its default.
+  unlessRejected(() => db.exec(`PRAGMA temp_store_directory = ${quoteString(resolve(folder))}`));
 }
 
 /** A transient condition that callers should retry in the same way as a locked database. */
@@ -227,6 +248,8 @@ class NodeSqliteDatabase implements Database {
 
 class NodeStatement implements Statement {
   private compiled: { readonly db: DatabaseSync; readonly statement: StatementSync };
+  /** The query, followed by a row of END_MARKER. */
+  private marked: NodeStatement | undefined;
 
   constructor(private readonly owner: NodeSqliteDatabase, private readonly sql: string) {
     this.compiled = this.compile();
@@ -257,18 +280,35 @@ class NodeStatement implements Statement {
     return this.statement.all(...params as SQLInputValue[]) as unknown as Row[];
   }
 
-  /** Deno ends an iteration silently on an error. Without the lock, a locked table would appear to be empty. */
+  /** Deno ends an iteration silently on any error, so only a final marker row proves that no row is missing. */
   *iterate(...params: DriverValue[]): Iterable<Row> {
+    // With the lock, an early end cannot be a mere lock conflict.
     let release: (() => void) | undefined = this.owner.takeReadLock();
     try {
-      for (const row of this.statement.iterate(...params as SQLInputValue[])) {
+      const marked = this.marked ??= this.appendMarker();
+      const wasInTransaction = this.owner.db.isTransaction;
+      let count = 0;
+      for (const row of marked.statement.iterate(...params as SQLInputValue[])) {
+        if (row[0] === END_MARKER) return;
+        count++;
         release?.();
         release = undefined;
         yield row as unknown as Row;
       }
+      // Read the missing row again to get its error. After an automatic rollback, it could be a misleading one.
+      if (this.owner.db.isTransaction === wasInTransaction) {
+        this.owner.prepare(`${marked.sql} LIMIT 1 OFFSET ${count}`).get(...params);
+      }
+      const message = "disk I/O error: a read ended before its last row. Check the disk and its free space";
+      throw Object.assign(new Error(message), { code: "ERR_SQLITE_ERROR", errcode: SQLITE_IOERR });
     } finally {
       release?.();
     }
+  }
+
+  private appendMarker(): NodeStatement {
+    const markers = this.statement.columns().map(() => quoteString(END_MARKER));
+    return new NodeStatement(this.owner, `SELECT * FROM (${this.sql}) UNION ALL SELECT ${markers}`);
   }
 }
 

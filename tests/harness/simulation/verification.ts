@@ -1,6 +1,7 @@
 /** Checks that verification reports no false differences during a history, and repairs a real difference at the end. */
 import { DatabaseSync } from "node:sqlite";
 import type { VerificationResult } from "../../../src/replication/repair/verification.ts";
+import { sqliteProblem } from "../../../src/sqlite/driver/connection.ts";
 import { Killed } from "./connection.ts";
 import type { SimulatedNode } from "./node.ts";
 import { Violation } from "./violation.ts";
@@ -43,7 +44,8 @@ export function verifyTables(world: World, node: SimulatedNode): void {
   }, (error) => {
     // Errors are expected if the process was killed, or its file was replaced and closed.
     const isInterrupted = world.closed || error instanceof Killed || running?.["opened"] !== session;
-    if (!isInterrupted) world.reportViolation(error);
+    // A full disk fails a verification instead of delaying it.
+    if (!isInterrupted && sqliteProblem(error) !== "full") world.reportViolation(error);
   });
 }
 

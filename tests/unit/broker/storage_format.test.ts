@@ -1,10 +1,11 @@
-/** Tests that a takeover rewrites only broker stores from tested nats-server versions. */
+/** Tests that a takeover rewrites only broker stores from tested nats-server versions, and how a store is read. */
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { planTakeover } from "../../../src/broker/autocluster/forced_takeover.ts";
 import {
   createBrokerDirectories,
   getBrokerFiles,
+  hasStreams,
   readBrokerState,
   writeBrokerState,
 } from "../../../src/broker/server/files.ts";
@@ -25,4 +26,13 @@ test("a takeover accepts the store of the pinned nats-server and rejects an unte
   assert.equal(readBrokerState(files)?.mode, "cluster");
   await takeOver(NATS_SERVER_VERSION);
   assert.equal(readBrokerState(files)?.mode, "single");
+});
+
+test("a missing store has no streams, but an unreadable store is an error", async () => {
+  await using folder = await tempFolder();
+  const files = getBrokerFiles(folder.path);
+  await createBrokerDirectories(folder.path, files);
+  assert.equal(await hasStreams(files), false);
+  writeFileAtomic(files.store, "");
+  await assert.rejects(hasStreams(files), /its store cannot be read \(.*ENOTDIR/);
 });

@@ -2,6 +2,7 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { setImmediate } from "node:timers/promises";
+import type { Database } from "../../../../src/core/database_interface.ts";
 import type { VerificationResult } from "../../../../src/replication/repair/verification.ts";
 import { decodeFrame, decodeMessage } from "../../../../src/wire/message_codec.ts";
 import { decodeVerifyMessage, VERIFY_SHAPE } from "../../../../src/wire/verify_codec.ts";
@@ -263,3 +264,25 @@ for (const isCatchingUp of [true, false]) {
     assert.deepEqual([rows, [...silent]], isCatchingUp ? [10, []] : [0, [b.id]]);
   });
 }
+
+test("an error that prevents a comparison fails the verification, on either node", async () => {
+  let failure: { readonly path: string; readonly errcode: number } | undefined;
+  const wrap = (db: Database): Database =>
+    Object.assign(Object.create(db), {
+      prepare(sql: string) {
+        if (db.path !== failure?.path || !sql.includes('main."t" AS t')) return db.prepare(sql);
+        throw Object.assign(new Error("unreadable"), { code: "ERR_SQLITE_ERROR", errcode: failure.errcode });
+      },
+    });
+  await using pair = await corePair(SCHEMA, { wrap });
+  assert.equal((await runVerification(pair)).hasFailedRead, false);
+  const [rejected, inputOutput, full, cannotOpen] = [1, 10, 13, 14];
+  for (const errcode of [rejected, inputOutput, full, cannotOpen]) {
+    failure = { path: pair.b.node.db.path, errcode };
+    const { hasFailedRead, silent, skipped } = await runVerification(pair);
+    assert.deepEqual([hasFailedRead, silent.size, [...skipped.values()].map(({ table }) => table)], [true, 0, ["t"]]);
+  }
+  failure = { path: pair.a.node.db.path, errcode: inputOutput };
+  const local = pair.a.node.engine.createVerification({ members: [pair.a.node.id], table: "t", rest: 0 });
+  await assert.rejects(local.run(new AbortController().signal), /unreadable/);
+});
