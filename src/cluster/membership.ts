@@ -5,6 +5,7 @@
  * their rows. A node must also have all of the cluster's rows. A database can therefore replay the streams only if it
  * has the cluster's initial rows, or is empty while the streams contain every row. See also state/start_decision.ts.
  */
+import { rmSync } from "node:fs";
 import type { Broker, Registry } from "../core/broker_interface.ts";
 import type { ChangeStream } from "../core/change_stream_interface.ts";
 import type { Database } from "../core/database_interface.ts";
@@ -31,6 +32,8 @@ import { isPartlyInstalled } from "../sqlite/install/installed_state.ts";
 import { getExclusionReason, LEGACY_NAME_REASON, type TablePatterns } from "../core/table_filter.ts";
 import { waitForBroker } from "../core/retry.ts";
 import { jsonKey, supportsKeys } from "../core/registry_client.ts";
+import { writeFileAtomic } from "../runtime/atomic_file.ts";
+import { readIfExists } from "../runtime/files.ts";
 import { bytesToHex } from "../wire/bytes.ts";
 import { decodeMessage } from "../wire/message_codec.ts";
 import { readSchema } from "../sqlite/catalog/introspect.ts";
@@ -54,6 +57,7 @@ import {
 import type { Problems } from "../core/problems.ts";
 import { ALL_NAMES_FEATURE, TRIGGERED_TABLES_FEATURE, VIRTUAL_TABLES_FEATURE } from "./node_report.ts";
 import { type FollowingNode, SettingsFollower, type SwitchRequest } from "./settings_follower.ts";
+import { NODES_KEY } from "./status_poll.ts";
 import { followTablePatterns, type PatternRole } from "./table_patterns.ts";
 
 const CLUSTER_KEY = jsonKey<ClusterEntry | undefined>("cluster", undefined);
@@ -194,13 +198,17 @@ export class Membership {
   private readonly idAllocator: IdAllocator;
   readonly initialIds: InitialIds;
 
-  /** @param retryDatabase runs a database operation, retrying while the database is locked */
+  /**
+   * @param retryDatabase runs a database operation, retrying while the database is locked
+   * @param foundingPath the file that has the ID of the cluster that this node is creating, until the database has it
+   */
   constructor(
     private readonly options: MembershipOptions,
     private readonly runtime: Runtime,
     private readonly signal: AbortSignal,
     private readonly retryDatabase: <T>(action: () => T) => Promise<T>,
     private readonly problems: Problems,
+    private readonly foundingPath: string,
   ) {
     this.idAllocator = new IdAllocator(options.idBlock, runtime, signal, retryDatabase, options.hasTakenOver);
     this.initialIds = new InitialIds(options, runtime.log);
@@ -276,6 +284,14 @@ export class Membership {
     await this.initialIds.agree(registry, cluster.autoincrement);
     this.mirrorSettings = MIRROR_SETTINGS.filter((setting) => cluster[setting]);
     this.isSeed = cluster.id === this.proposedEntry?.id;
+    const hasMessages = streamStates.some(({ lastSequence }) => lastSequence > 0);
+    const isFounder = cluster.id === readIfExists(this.foundingPath);
+    // A read-only replica joins without a message.
+    if (!this.isSeed && isFounder && !hasMessages && (await NODES_KEY.get(registry)).length === 0) {
+      // The first start was interrupted before it had installed the triggers. The application may have written since.
+      await this.publishInitialDigests(registry, await readSeedDigests());
+      this.isSeed = true;
+    }
     if (this.isSeed) return this.runtime.log.info("started a new cluster", { cluster: cluster.id });
     const hasFullHistory = streamStates.every(({ firstSequence }) => firstSequence <= 1);
     const isUnused = options.backfill && isEmpty(cluster.rows) && await areUnused(streams, this.signal);
@@ -344,6 +360,7 @@ export class Membership {
       await retryDatabase(() => node.inCommitWindow(() => writeMetadata(db, DELETE_ACTIONS_KEY, "1")));
     }
     if (this.isOutdated) await this.updateInitialDigests(db, registry);
+    rmSync(this.foundingPath, { force: true });
     const { merge, readOnly, usesLease } = this.options;
     // The steps are independent, and each takes a round trip.
     await Promise.all([
@@ -423,6 +440,7 @@ export class Membership {
       throw rowMismatchError(["the cluster predates cluster IDs and has no record of its initial rows"], false);
     }
     const proposedEntry = this.proposedEntry ??= await this.buildClusterEntry(readSeedDigests);
+    writeFileAtomic(this.foundingPath, proposedEntry.id);
     return (await CLUSTER_KEY.setIfAbsent(registry, proposedEntry))!;
   }
 
@@ -481,12 +499,14 @@ export class Membership {
    * installation. Writes during this second read are harmless, because they are captured and reach the streams.
    */
   private async updateInitialDigests(db: Database, registry: Registry): Promise<void> {
-    const { options } = this;
-    const storeDigests = (rows: TableDigests | null) =>
-      CLUSTER_KEY.update(registry, (cluster) => ({ ...cluster!, rows, inStreams: options.backfill || isEmpty(rows) }));
-    await storeDigests(null);
-    await storeDigests(await this.readWithTimeout(await this.newReader(db)));
+    await this.publishInitialDigests(registry, null);
+    await this.publishInitialDigests(registry, await this.readWithTimeout(await this.newReader(db)));
     this.isOutdated = false;
+  }
+
+  private async publishInitialDigests(registry: Registry, rows: TableDigests | null): Promise<void> {
+    const inStreams = this.options.backfill || isEmpty(rows);
+    await CLUSTER_KEY.update(registry, (cluster) => ({ ...cluster!, rows, inStreams }));
   }
 
   private newId(): string {

@@ -1,5 +1,6 @@
 /** Manages the lifecycle of a node: opens its database, connects to the broker, holds its lease, and shuts it down. */
 import { existsSync } from "node:fs";
+import { join } from "node:path";
 import { VERSION_6_FEATURE, VERSION_7_FEATURE } from "../cluster/node_report.ts";
 import { openChangeFeed } from "./change_feed.ts";
 import type { Broker } from "../core/broker_interface.ts";
@@ -167,6 +168,7 @@ export class RunningNode implements Node {
       this.shutdown.signal,
       (action) => this.withDatabaseRetry(action),
       this.problems,
+      join(place.folder, "founding"),
     );
     const context = { place, runtime: options.runtime, problems: this.problems, signal: this.shutdown.signal };
     const { site = { main: place.dbPath, auxiliaries: [] } } = host;
