@@ -79,9 +79,12 @@ export async function respondToStatusPolls(registry: Registry, node: RespondingN
       wake();
     });
   const run = async () => {
-    if (pollId.startsWith(WAITING_POLL_PREFIX)) node.onAwaited?.();
+    const isAwaited = pollId.startsWith(WAITING_POLL_PREFIX);
+    if (isAwaited) node.onAwaited?.();
     const report = createReport(registry, node, pollId);
     entry.checkIdentity(report);
+    // A power failure must not take back the cursors on which the command relies.
+    if (isAwaited) await node.runtime.createCommitSync?.(node.place.dbPath).makeDurable();
     await registry.put(getReportKey(report.id).name, JSON.stringify(report));
   };
   await Promise.all([registering, runTask({ name: "respond to a status poll", wakeOn: [watch], run }, node)]);

@@ -92,6 +92,12 @@ export interface FileOpenWatcher {
   close(): void;
 }
 
+/** Syncs one database without taking a lock or blocking the thread. */
+export interface CommitSync {
+  /** Resolves once every commit that any process has made before the call would survive a power failure. */
+  makeDurable(): Promise<void>;
+}
+
 /** The system services that a node uses. */
 export interface Runtime {
   /** Receives what a step of the start is waiting for, and undefined once it continues. */
@@ -103,6 +109,8 @@ export interface Runtime {
   readonly log: Log;
   /** Watches a database and its journal files for writes. */
   watch(dbPath: string): Watcher;
+  /** Absent if every commit is durable at once, as on a simulated machine that cannot lose power. */
+  createCommitSync?(dbPath: string): CommitSync;
   /** Absent, or returns undefined, if the platform cannot detect open transactions. */
   openTransactions?(dbPath: string): OpenTransactions | undefined;
   /** Absent, or returns undefined, if the platform cannot detect file opens. */

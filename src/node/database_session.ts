@@ -123,6 +123,10 @@ export class DatabaseSession {
       await this.retry(() => replication.inCommitWindow(() => writeMetadata(db, "shards", String(shards))));
     }
     await this.retry(() => this.storeConflictLimits());
+    // The cluster is about to learn of this node, and the application's next writes need the triggers.
+    if (replication.engine.applier.getLastAccepted(0, replication.nodeId) === undefined) {
+      await runtime.createCommitSync?.(place.dbPath).makeDurable();
+    }
     const last = previous?.replication.status() ?? readStatusFile(place);
     // A node that has rejoined a restored stream has a lower cursor, but at a later message.
     const isLater =

@@ -21,7 +21,7 @@ import { type CommitWindowRunner, RepairContext, SchemaChangedError } from "./re
 import type { Verification, VerificationPlan } from "./repair/verification.ts";
 import type { Database, Statement } from "../core/database_interface.ts";
 import type { Problems } from "../core/problems.ts";
-import type { Runtime } from "../core/runtime_interface.ts";
+import type { CommitSync, Runtime } from "../core/runtime_interface.ts";
 import { AppliedLog } from "../state/applied_log.ts";
 import { SentLog } from "../state/sent_log.ts";
 import type { ConflictKind } from "../sqlite/metadata/conflicts.ts";
@@ -53,6 +53,8 @@ export interface EngineOptions extends Pick<Runtime, "clock" | "log" | "random">
   readonly db: Database;
   /** The data directory, which holds the logs of sent messages. Without it, sent messages are not recorded. */
   readonly folder?: string;
+  /** Absent if nothing is published, or if every commit is durable at once. */
+  readonly durability?: CommitSync | undefined;
   readonly nonce: string;
   readonly problems: Problems;
   readonly nodeSettings: ReplicationSettings;
@@ -441,6 +443,7 @@ export class Engine {
         rewind: () => this.capture.restart(shard),
         onDuplicateNode: conflict,
         sentLog: this.sentLogs[shard],
+        durability: this.options.durability,
       })
     );
   }
@@ -467,7 +470,7 @@ export class Engine {
     if (migration.isPending) return false;
     if (!migration.mayPublish(findMigratingNode(this.applier.getAcceptanceState(0)) !== undefined)) return false;
     const isFirst = this.capture.isBetweenBatches(shard);
-    const part = this.capture.read(shard, cursor, publisher.isCongested && !isUrgent);
+    const part = this.capture.read(shard, cursor, (publisher.isCongested || publisher.awaitsSync) && !isUrgent);
     if (part === undefined) return false;
     publisher.send({ ...part, ...this.basis.describePart(isFirst) });
     return true;

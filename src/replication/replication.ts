@@ -21,6 +21,7 @@ import { CommitWatcher, ReplacedError } from "./capture/commit_watcher.ts";
 import { ReaderGate } from "./capture/reader_gate.ts";
 import { TablePlacements } from "./capture/table_placement.ts";
 import { CaptureScheduler, type SharedParts } from "./capture_scheduler.ts";
+import { Durability } from "./durability.ts";
 import { Engine, type EngineOptions, type InstallSettings } from "./engine.ts";
 import { Housekeeping } from "./housekeeping.ts";
 import { LeaseProtocol, type LeaseProtocolOptions } from "./lease/lease_protocol.ts";
@@ -73,6 +74,7 @@ export class Replication {
   /** Runs a write transaction between the application's transactions. Throws BusyError if there is no gap. */
   readonly inCommitWindow: CommitWindows["run"];
   readonly captureScheduler: CaptureScheduler;
+  private readonly durability: Durability | undefined;
   private readonly parts: LoopParts;
   readonly installations: Notifier = new Notifier();
   private readonly connection = Promise.withResolvers<void>();
@@ -90,6 +92,8 @@ export class Replication {
     const { signal } = this.ended;
     const wake = () => this.alarm.ring();
     for (const alarm of [this.alarm, this.stepped]) signal.addEventListener("abort", () => alarm.ring());
+    const disk = runtime.createCommitSync?.(place.dbPath);
+    const durability = this.durability = disk && new Durability(disk, clock, problems, signal);
     const placements = new TablePlacements(shards, problems, (tables) => this.holdTables(tables));
     const commits = new CommitWatcher(db);
     const windows = new CommitWindows(db, runtime, {
@@ -107,6 +111,7 @@ export class Replication {
     const schema = this.schema = new SchemaReplicator({
       ...options,
       readOnly,
+      durability,
       installed: () => this.engine.installed,
       mayPropose: () => this.migrations.usesRegistry,
       install: (change) => this.captureScheduler.install(change),
@@ -117,6 +122,7 @@ export class Replication {
     const engine = this.engine = new Engine({
       ...options,
       folder: place.folder,
+      durability,
       clock,
       log,
       random,
@@ -135,7 +141,7 @@ export class Replication {
     const capture = this.captureScheduler = this.createCaptureScheduler(shared);
     const migrations = this.migrations = this.createMigrations(shared);
     const steps = { ...shared, capture, migrations, stepErrors: new StepErrorHandler(problems) };
-    const lease = this.lease = new LeaseProtocol({ ...options, ...steps, isReadOnly: readOnly });
+    const lease = this.lease = new LeaseProtocol({ ...options, ...steps, durability, isReadOnly: readOnly });
     const metadataBackup = new MetadataBackup(db, place, runtime);
     const onCheckpoint = () => commits.recordCheckpoint();
     const wal = new WalCheckpointer(db, runtime, { isInherited: options.inheritsWal, onCheckpoint });
@@ -258,6 +264,8 @@ export class Replication {
   useIdPartition(...args: Parameters<Engine["useIdPartition"]>): void {
     this.requireStableSchema();
     this.inCommitWindow(() => this.engine.useIdPartition(...args));
+    // After a power failure, the application may insert first. Only the end of replication rejects this.
+    this.durability?.makeDurable().catch(() => {});
   }
 
   reinstallWith(settings: InstallSettings): void {

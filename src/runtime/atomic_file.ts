@@ -22,7 +22,7 @@ import { errorCode } from "../core/errors.ts";
 import { closeOnExit, PRIVATE_DIRECTORY_MODE, PRIVATE_FILE_MODE } from "./files.ts";
 
 /** Only Windows needs write access to sync a file. */
-const SYNC_FLAGS = process.platform === "win32" ? "r+" : "r";
+export const SYNC_FLAGS: string = process.platform === "win32" ? "r+" : "r";
 
 /**
  * Writes a file that by default only its owner can read. Readers see either the old or the new content, even if several
@@ -60,8 +60,13 @@ export async function writeFileAtomicAsync(path: string, data: Uint8Array, tempo
     await file.sync();
   }
   await rename(temporary, path);
+  await syncDirectoryAsync(dirname(path));
+}
+
+/** Like `syncDirectory`, but does not block the thread. */
+export async function syncDirectoryAsync(path: string): Promise<void> {
   try {
-    await using directory = await open(dirname(path), "r");
+    await using directory = await open(path, "r");
     await directory.sync();
   } catch (error) {
     if (!isDirectorySyncUnsupported(error)) throw error;
@@ -159,6 +164,7 @@ export class DeferredSync {
 
   /** Performs the requested syncs, by default before it returns. */
   flush(sync: (path: string) => unknown = syncFile): void {
+    if (this.timer === undefined) return;
     clearTimeout(this.timer);
     this.timer = undefined;
     void Promise.allSettled([...this.paths].map((path) => Promise.try(sync, path)));

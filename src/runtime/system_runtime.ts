@@ -1,6 +1,7 @@
 /** Implements `Runtime` with the system's monotonic clock, random number generator and file system events. */
 import { randomBytes } from "node:crypto";
 import type { Clock, Log, Runtime } from "../core/runtime_interface.ts";
+import { FileCommitSync } from "./commit_sync.ts";
 import { watchDatabase } from "./file_watcher.ts";
 import { watchFileOpens } from "./file_open_watcher.ts";
 import { openTransactions } from "./open_transactions.ts";
@@ -14,6 +15,7 @@ export function systemRuntime(log: Log): Runtime {
     random: { bytes: (length) => randomBytes(length) },
     clock: systemClock,
     watch: watchDatabase,
+    createCommitSync: (dbPath) => new FileCommitSync(dbPath),
     openTransactions,
     openings: watchFileOpens,
   };

@@ -6,7 +6,7 @@ import type { Registry } from "../core/broker_interface.ts";
 import type { Database } from "../core/database_interface.ts";
 import { BrokerUnreachableError, errorMessage, UnsupportedSchemaError } from "../core/errors.ts";
 import type { Condition, Problems } from "../core/problems.ts";
-import type { FileOpenWatcher, Runtime } from "../core/runtime_interface.ts";
+import type { CommitSync, FileOpenWatcher, Runtime } from "../core/runtime_interface.ts";
 import { supportsWatch } from "../core/registry_client.ts";
 import { BusyError, interceptWrites, isStatementRejected, transaction } from "../sqlite/driver/connection.ts";
 import { findMissingHistory, importHistory, readFormerSchema } from "../sqlite/metadata/schema_history_sync.ts";
@@ -99,6 +99,8 @@ export interface SchemaReplicatorOptions {
   readonly db: Database;
   readonly runtime: Pick<Runtime, "clock" | "log" | "random" | "openings">;
   readonly problems: Problems;
+  /** Absent if every commit is durable at once. */
+  readonly durability?: CommitSync | undefined;
   /** If true, local schema changes are reported instead of proposed. */
   readonly readOnly?: boolean;
   readonly installed: () => InstalledState;
@@ -564,7 +566,7 @@ export class SchemaReplicator {
   private propose(now: number): void {
     if (this.options.readOnly) return this.mismatch.raise(`${READ_ONLY_REASON}: ${this.localChanges.join(", ")}`);
     if (this.isProposing || !this.mayPropose) return;
-    const { options: { db, inCommitWindow, runtime: { clock, log } }, agreed, registry } = this;
+    const { options: { db, durability, inCommitWindow, runtime: { clock, log } }, agreed, registry } = this;
     // Store the stable IDs first, so that a later rename keeps the ID that other nodes know.
     const storeIds = () => {
       if (schemaVersion(db) !== this.version) throw new BusyError("the schema is changing");
@@ -576,20 +578,24 @@ export class SchemaReplicator {
     const proposed = buildProposal(this.local!, agreed!, { fills, formerly: readFormerSchema(db) });
     const next = { ...proposed, version: Math.max(agreed!.version, this.highestVersion) + 1 };
     const lastProposal = this.lastProposal = JSON.stringify(next);
-    const proposing = SCHEMA_KEY.update(registry!, ({ version }) => version === agreed!.version ? next : undefined)
-      .then((stored) => {
-        const isAccepted = JSON.stringify(stored) === lastProposal;
-        this.receiveClusterSchema(stored, clock.now());
-        if (isAccepted) log.info("published schema change to the cluster", { version: next.version });
-      });
-    this.awaitUpdate(proposing, now);
+    const store = async () => {
+      if (durability !== undefined) await durability.makeDurable();
+      const stored = await SCHEMA_KEY.update(
+        registry!,
+        ({ version }) => version === agreed!.version ? next : undefined,
+      );
+      const isAccepted = JSON.stringify(stored) === lastProposal;
+      this.receiveClusterSchema(stored, clock.now());
+      if (isAccepted) log.info("published schema change to the cluster", { version: next.version });
+    };
+    this.awaitUpdate(store(), now);
   }
 
   private awaitUpdate(updating: Promise<void>, now: number): void {
     this.isProposing = true;
     updating.catch((error) => {
       if (error instanceof BrokerUnreachableError) this.retryAfter = now + INITIAL_RETRY_MS;
-      else this.reportFailure(error, now);
+      else if (!this.options.signal.aborted) this.reportFailure(error, now);
     }).finally(() => {
       this.isProposing = false;
       this.options.wake();

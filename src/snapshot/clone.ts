@@ -50,6 +50,7 @@ import { isPartlyInstalled, isSchemaInstalled } from "../sqlite/install/installe
 import { configureTemporaryCopy, journalMode, readDatabaseSize } from "../sqlite/driver/pragmas.ts";
 import { schemaVersion } from "../sqlite/catalog/introspect.ts";
 import { renameDurably } from "../runtime/atomic_file.ts";
+import { FileCommitSync } from "../runtime/commit_sync.ts";
 import { findUncapturedRows } from "../sqlite/mirror/install_mirrors.ts";
 import { removeIdentity } from "../sqlite/install/node_identity.ts";
 
@@ -139,6 +140,8 @@ export async function attemptClone(options: CloneOptions): Promise<boolean> {
         await waitForMigration(source, isSourceRunning, options);
         createTempFile(tempPath, statSync(paths.dbPath));
       }
+      // The copy also has commits that no message carries, such as local schema changes.
+      if (isSourceRunning()) await new FileCommitSync(paths.dbPath).makeDurable();
       if (marks.ends.size > 0) {
         const cursors = await waitForReadBack(source, marks, isSourceRunning, options);
         // Pending values in a dropped column are never published, but the copy would contain them.

@@ -318,6 +318,7 @@ const UNSYNCED_WRITERS: Record<string, string[]> = {
   "src/broker/gateway/store.ts": ["open"],
   "src/broker/server/log_tail.ts": ["open"],
   "src/cli/supervisor/control_signals.ts": ["open"],
+  "src/runtime/commit_sync.ts": ["open"],
   "src/runtime/files.ts": ["open"],
   "src/runtime/proc_locks.ts": ["open"],
   "src/runtime/short_path.ts": ["open"],

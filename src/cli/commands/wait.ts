@@ -1,6 +1,7 @@
 /** `marmot wait`: waits until one node's writes are published, or visible on another node or on all nodes. */
 import { parseDuration } from "../../config/value_parsers.ts";
 import { retryBroker } from "../../core/retry.ts";
+import { FileCommitSync } from "../../runtime/commit_sync.ts";
 import { findDatabase, isRunning } from "../../state/data_directory.ts";
 import { waitFailedError } from "../../state/position.ts";
 import { waitForSite } from "../../state/site_position.ts";
@@ -39,6 +40,7 @@ export async function wait(context: CommandContext, { position, nodes, timeout }
   }
   const deadline = clock.now() + timeoutMs;
   const { text, parts } = await waitForSite(dbPath, position, { clock, log, timeoutMs, signal });
+  for (const part of parts) await new FileCommitSync(findDatabase(part.dbPath, false).dbPath).makeDurable();
   for (const target of nodes === "all" ? parts : []) {
     const poll = () =>
       withBroker(withDatabasePath(context, target.dbPath), async (broker) => {

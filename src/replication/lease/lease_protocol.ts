@@ -57,6 +57,7 @@ export type LeaseProtocolOptions =
     readonly place: NodePlace;
     readonly gaps: { readonly isHolding: boolean };
     readonly stepErrors: { readonly isFailing: boolean };
+    readonly durability: { readonly isFailing: boolean } | undefined;
   };
 
 /** This node's ticket as it will be once its messages are accepted, and the last message that changes it. */
@@ -114,7 +115,8 @@ export class LeaseProtocol implements LeaseSession {
     });
     this.lateCommits = new LateCommits(options);
     this.faults = new WriteFaults({
-      isStorageFailing: () => options.stepErrors.isFailing || findFullDisk(options.place) !== undefined,
+      isStorageFailing: () =>
+        options.stepErrors.isFailing || this.cannotSync || findFullDisk(options.place) !== undefined,
       isLocked: () => this.lateCommits.isLocked,
       readDataVersion: () => options.engine.dataVersion,
     });
@@ -260,6 +262,11 @@ export class LeaseProtocol implements LeaseSession {
     return { lease, ...this.isLockedByCommand && { lockedByCommand: true } };
   }
 
+  /** The release of such a holder waits behind its rows, so it must fall silent and let the other nodes revoke it. */
+  private get cannotSync(): boolean {
+    return this.options.durability?.isFailing === true;
+  }
+
   private get received(): ReadonlyMap<string, LastAccepted> {
     const { link, engine } = this.options;
     return link.subscribers[0]?.origins ?? engine.applier.getAcceptanceState(0);
@@ -312,7 +319,7 @@ export class LeaseProtocol implements LeaseSession {
     const delayMs = Math.min(
       this.obstacles.step(now, state),
       this.stepOffers(now),
-      this.liveness.step(now, this.queue, this.turn?.mayKeepLease(now) ?? false),
+      this.liveness.step(now, this.queue, !this.cannotSync && this.turn?.mayKeepLease(now) === true),
       this.lateCommits.getDelayMs(now),
     );
     this.rejectOnStandby(now);

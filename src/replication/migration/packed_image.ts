@@ -37,7 +37,7 @@ export function readRange(path: string, offset: number, length: number): Buffer 
   return data.subarray(0, readSync(file.descriptor, data, 0, length, offset));
 }
 
-/** Offset 0 starts a new file. Nothing is synced, because `unpackImage` detects what a power failure has damaged. */
+/** Offset 0 starts a new file. Nothing is synced here, and `unpackImage` detects what a power failure has damaged. */
 export function writeRange(path: string, offset: number, data: Uint8Array): void {
   collectBuffers(data.length);
   if (offset === 0) rmSync(path, { force: true });

@@ -1,4 +1,5 @@
 /** Stores the chunks of an image as they arrive, and lets apply pass its commit once the migration has taken effect. */
+import { DeferredSync } from "../../runtime/atomic_file.ts";
 import { readFreeBytes } from "../../runtime/free_space.ts";
 import { formatBytes } from "../../core/format.ts";
 import type { Condition } from "../../core/problems.ts";
@@ -32,6 +33,7 @@ export class MigrationReceiver {
   /** How much of an image the stream has accepted, until it is committed. It may be this node's own. */
   arrived: (ImageHeader & { readonly bytes: number; readonly at: number }) | undefined;
   private storedSequence = 0;
+  private readonly chunkSync = new DeferredSync();
   private nextRequestAt = -Infinity;
   /** The reason why the next migration cannot be applied to this database. */
   private objection: string | undefined;
@@ -48,6 +50,13 @@ export class MigrationReceiver {
 
   /** Returns the start of the queue that apply may process now. */
   admit(queue: readonly Delivery[]): readonly Delivery[] {
+    const admitted = this.processImages(queue);
+    // If a power failure lost a chunk that the cursor has passed, the node would have to resync.
+    this.chunkSync.flush();
+    return admitted;
+  }
+
+  private processImages(queue: readonly Delivery[]): readonly Delivery[] {
     for (const [index, delivery] of queue.entries()) {
       if (delivery.message.kind !== "image" || !delivery.verdict.accepted) continue;
       const chunk = decodeChunk(delivery.message.frame);
@@ -106,7 +115,10 @@ export class MigrationReceiver {
     const { settings, runtime: { clock } } = this.options;
     if (!isOwn) {
       if (offset === 0 && !this.hasRoom(header.packedBytes + COPIES_ON_DISK * header.unpackedBytes)) return false;
-      writeRange(locateImage(settings.folder).incoming, offset, data);
+      const { incoming } = locateImage(settings.folder);
+      writeRange(incoming, offset, data);
+      this.chunkSync.request(incoming);
+      if (offset === 0) this.chunkSync.request(settings.folder);
     }
     this.arrived = { ...header, bytes: offset + data.length, at: clock.now() };
     return true;

@@ -7,7 +7,7 @@ import type { CollisionHandler } from "../apply/id_collisions.ts";
 import type { Components } from "../lease/components.ts";
 import type { MigrationJobs } from "./jobs.ts";
 
-export interface RenumberingOptions extends Pick<Components, "db" | "engine" | "link" | "wake"> {
+export interface RenumberingOptions extends Pick<Components, "engine" | "link" | "wake"> {
   readonly jobs: MigrationJobs;
   readonly isAllowed: () => boolean;
 }
@@ -25,9 +25,9 @@ export class Renumbering implements CollisionHandler {
 
   /** Returns true while apply waits for the job. */
   step(): boolean {
-    const { next, options: { db, engine, link, jobs } } = this;
+    const { next, options: { engine, link, jobs } } = this;
     if (engine.applier.parkedTables.awaitsRenumbering) {
-      jobs.start("renumberForParked", undefined, () => db.walGuard?.syncWal());
+      jobs.start("renumberForParked", undefined, () => {});
       return true;
     }
     const queue = link.subscribers[0]?.queue ?? [];
@@ -38,8 +38,6 @@ export class Renumbering implements CollisionHandler {
     const inFlight = this.listStampsInFlight(next);
     const job = { next: next.message, time: next.time, laterFrames: [...later.values()].flat(), inFlight };
     jobs.start("renumberForMessages", job, () => {
-      // After a power failure, the rows would move again, and exist under both of their new IDs.
-      db.walGuard?.syncWal();
       for (const delivery of [next, ...inFlight.size === 0 ? later.keys() : []]) this.examined.add(delivery);
     });
     return true;

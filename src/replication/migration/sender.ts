@@ -98,7 +98,6 @@ export class MigrationSender {
       // After a power failure, this record proves that the file still has everything in the image.
       if (!outgoing.isRecorded) transaction(db, "IMMEDIATE", () => updatePendingMigration(db, () => ({ exported })));
       outgoing.isRecorded = true;
-      db.walGuard?.syncWal();
       this.send("image", encodeChunk({ ...header, offset, data: new Uint8Array(0) }), { kind: "migrated" });
       outgoing.offset = "committed";
     }

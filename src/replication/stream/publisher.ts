@@ -15,6 +15,8 @@
  * steps 2 and 3: it resends the missing messages unchanged, and nodes accept whichever copy of each arrives first.
  *
  * A stale batch is sent again at once: only its last message with a newer basis if possible, or else from step 2.
+ *
+ * A message with a payload waits until the commits before it are durable (I10), and later messages wait behind it.
  */
 import { errorMessage } from "../../core/errors.ts";
 import type { Delivery, LastAccepted } from "../../wire/acceptance.ts";
@@ -23,7 +25,7 @@ import type { LeaseRecord } from "../../wire/lease_records.ts";
 import { encodeMessage, hasPatches, MAX_HEADER_BYTES, omitsValues } from "../../wire/message_codec.ts";
 import type { ChangeStream } from "../../core/change_stream_interface.ts";
 import type { Condition, Problems } from "../../core/problems.ts";
-import type { Clock, Log } from "../../core/runtime_interface.ts";
+import type { Clock, CommitSync, Log } from "../../core/runtime_interface.ts";
 import type { SentLog } from "../../state/sent_log.ts";
 import { LinkCapacity } from "./link_capacity.ts";
 
@@ -93,6 +95,8 @@ export interface PublisherOptions {
   readonly onDuplicateNode: (nonce: string) => void;
   /** Learns of every message before it is sent. */
   readonly sentLog?: Pick<SentLog, "append" | "recordMarker"> | undefined;
+  /** Absent if every commit is durable at once. */
+  readonly durability?: CommitSync | undefined;
 }
 
 /** A part of a batch, or a message of another kind, to be published. */
@@ -122,6 +126,8 @@ interface SentFrame {
 interface OutgoingMessage {
   header: MessageHeader;
   data: Uint8Array;
+  /** True while a power failure could still undo its content. */
+  awaitsSync?: boolean;
 }
 
 export class Publisher {
@@ -141,7 +147,7 @@ export class Publisher {
   private inFlightBytes = 0;
   private windowBytes = INITIAL_WINDOW_BYTES;
   private readonly capacity = new LinkCapacity();
-  /** Numbered messages that are waiting for room in the window. */
+  /** Numbered messages that are waiting for a sync or for room in the window. */
   private unsent: OutgoingMessage[] = [];
   /** The messages of this epoch that the broker has not acknowledged, in order. Includes `unsent`. */
   private readonly unacknowledged = new Set<OutgoingMessage>();
@@ -199,13 +205,19 @@ export class Publisher {
   get canSend(): boolean {
     // With a message behind it, a large stale batch would have to start over.
     if (this.state.kind === "ready" && (this.state.contested?.part ?? 1) > 1) return false;
-    return this.state.kind === "ready" && this.options.stream.connected && this.inFlight < MAX_WINDOW_MESSAGES &&
-      this.inFlightBytes < this.windowBytes && this.unsent.length === 0;
+    const unsentBytes = this.unsent.reduce((sum, { data }) => sum + data.length, 0);
+    return this.state.kind === "ready" && this.options.stream.connected &&
+      this.inFlight + this.unsent.length < MAX_WINDOW_MESSAGES && this.inFlightBytes + unsentBytes < this.windowBytes;
+  }
+
+  /** True while a sync delays messages. A batch that starts when it ends leaves just as early, and is fuller. */
+  get awaitsSync(): boolean {
+    return this.unsent[0]?.awaitsSync === true;
   }
 
   /** True if so many messages are in flight that small batches should wait. */
   get isCongested(): boolean {
-    return this.inFlight >= CONGESTED_MESSAGES;
+    return this.inFlight + this.unsent.length >= CONGESTED_MESSAGES;
   }
 
   /** Abandons the current epoch and returns to step 1. */
@@ -313,6 +325,7 @@ export class Publisher {
       this.unacknowledged.add(message);
     }
     const { epoch, number } = this.state;
+    if (part.frame.length > 0) this.holdUntilDurable(this.unsent.at(first - number - 1)!);
     const entries = part.kind === undefined ? part.frame : new Uint8Array(0);
     this.options.sentLog?.append({ nonce: this.options.nonce, epoch, first, number, last: part.last }, entries);
     if (part.kind === undefined) {
@@ -324,6 +337,17 @@ export class Publisher {
       }
     }
     this.transmitUnsent();
+  }
+
+  private holdUntilDurable(message: OutgoingMessage): void {
+    const { attempt, options: { durability, wake } } = this;
+    if (durability === undefined) return;
+    message.awaitsSync = true;
+    durability.makeDurable().then(() => {
+      message.awaitsSync = false;
+      this.transmitUnsent();
+      wake();
+    }).catch((error) => this.handleFailure(attempt, error));
   }
 
   private sendHeld(lease?: LeaseRecord): void {
@@ -358,7 +382,7 @@ export class Publisher {
   }
 
   private transmitUnsent(): void {
-    while (this.inFlightBytes < this.windowBytes) {
+    while (this.inFlightBytes < this.windowBytes && !this.awaitsSync) {
       const next = this.unsent.shift();
       if (next === undefined) return;
       this.transmit(next);
