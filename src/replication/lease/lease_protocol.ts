@@ -19,6 +19,7 @@ import { readPosition } from "../../state/position.ts";
 import type { NodeStatus } from "../../state/status.ts";
 import type { LastAccepted } from "../../wire/acceptance.ts";
 import {
+  findLastTicket,
   isLeaseInUse,
   type LeaseRecord,
   listOpenTickets,
@@ -183,6 +184,12 @@ export class LeaseProtocol implements LeaseSession {
   get holder(): LeaseHolder | undefined {
     const [holder] = this.queue;
     return holder && { node: holder.origin, use: holder.use, isLocal: holder.origin === this.options.engine.nodeId };
+  }
+
+  get tickets(): LeaseSession["tickets"] {
+    const { received, fence, options: { engine: { nodeId } } } = this;
+    const { ticket: own = 0, use = null } = received.get(nodeId)?.lease ?? {};
+    return { own, last: findLastTicket(received), ended: use === null || own <= fence.settledTicket ? own : own - 1 };
   }
 
   /** True if a request or a read is waiting for apply, and no leased work could be disturbed by it. */

@@ -26,6 +26,8 @@ export interface LeaseSession extends LinkedSession {
   readonly reads: ReadWaiters;
   readonly holder: LeaseHolder | undefined;
   readonly cluster: string;
+  /** The latest received tickets of this node and of all nodes, and the one up to which this node admits no work. */
+  readonly tickets: { readonly own: number; readonly last: number; readonly ended: number };
   /** Set while a request on another node waits for this node. */
   readonly contendedSince: number | undefined;
   /** Resolves with the stream sequence up to which the node has received. Rejects with OutcomeUnknownError. */
