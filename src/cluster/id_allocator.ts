@@ -14,6 +14,7 @@ import {
   readCapturedTables,
 } from "../sqlite/metadata/id_partitions.ts";
 import { chooseConsecutiveLimit } from "../sqlite/metadata/id_blocks.ts";
+import type { ClusterSettings } from "../sqlite/metadata/restored_settings.ts";
 import { Alarm, sleepUntilWoken } from "../core/async.ts";
 import { jsonKey, supportsKeys, supportsWatch } from "../core/registry_client.ts";
 import {
@@ -85,13 +86,13 @@ export class IdAllocator {
   /**
    * Acquires this node's partition and starts maintaining it in the background. The registry takes
    * precedence over the database, which may be an older copy with a former partition.
-   * @param formerBlock the block size of the database's earlier cluster, which applies if the registry has none
+   * @param former the settings from the database's earlier cluster, which apply if the registry has none
    * @param usesLease true if a new cluster should assign consecutive IDs under the write lease
    */
   async acquirePartition(
     registry: Registry,
     holder: PartitionHolder,
-    formerBlock?: number,
+    former: Pick<ClusterSettings, "idBlock" | "reserveSlot"> = {},
     usesLease = false,
   ): Promise<void> {
     if (!supportsKeys(registry)) return;
@@ -108,7 +109,8 @@ export class IdAllocator {
       name: nodeId,
       previousName: ids.partition?.holder,
       block: this.block,
-      formerBlock,
+      formerBlock: former.idBlock,
+      reserveSlot: former.reserveSlot,
       lostPartition: this.hasTakenOver ? ids.partition : undefined,
       consecutiveBelow: usesLease && ids.partition === undefined
         ? chooseConsecutiveLimit(Object.values(ids.floor()).map(Number))
@@ -235,6 +237,7 @@ interface ClaimRequest {
   readonly previousName: string | undefined;
   readonly block: number | undefined;
   readonly formerBlock?: number | undefined;
+  readonly reserveSlot?: number | undefined;
   /** The node's partition in a registry that was lost together with other nodes. */
   readonly lostPartition?: IdPartition | undefined;
   readonly consecutiveBelow?: number | undefined;
@@ -261,17 +264,18 @@ function applyClaim(partitions: PartitionMap | undefined, request: ClaimRequest)
   const { name, previousName } = request;
   if (partitions === undefined) {
     const floor = request.floor();
+    const reserveSlot = request.consecutiveBelow && (request.lostPartition ?? request).reserveSlot;
     const initial = {
       block: request.block ?? request.formerBlock ?? DEFAULT_ID_BLOCK,
       consecutiveBelow: request.consecutiveBelow,
-      nodes: { [name]: { place: 0, of: 2, floor } },
-      offer: { place: 1, of: 4, floor },
+      nodes: { [name]: { place: 0, of: 2, floor, reserveSlot } },
+      offer: { place: 1, of: 4, floor, reserveSlot },
       floor,
+      reserveSlot,
     };
     if (request.lostPartition === undefined) return initial;
     // The other nodes count as forgotten, so that the IDs of their lost and pending rows stay unused.
-    const { reserveSlot } = request.lostPartition;
-    return addHolder(removeHolder({ ...initial, reserveSlot }, name, floor, "forgotten")!, name);
+    return addHolder(removeHolder(initial, name, floor, "forgotten")!, name);
   }
   if (!acceptsBlock(partitions, request.block) || partitions.nodes[name] !== undefined) return undefined;
   if (previousName?.startsWith(CLONE_PREFIX) && partitions.nodes[previousName] !== undefined) {

@@ -333,7 +333,7 @@ export class Membership {
     const initialDigests = localId === undefined
       ? await retryDatabase(() => readMetadata(db, INITIAL_DIGESTS_METADATA_KEY))
       : undefined;
-    const { idBlock } = await retryDatabase(() => readSettings(db));
+    const former = await retryDatabase(() => ({ ...readInitialSettings(db), ...readSettings(db) }));
     const hasKeylessSetting = await retryDatabase(() => readKeylessMode(db)) !== undefined;
     // A cluster whose registry was lost keeps its setting.
     this.keylessTables ||= hasKeylessSetting;
@@ -368,7 +368,7 @@ export class Membership {
       merge !== undefined && agreeMergePolicy(registry, cluster).then((policy) => this.warnIfMergeDiffers(policy)),
       this.initialIds.warnIfOptionDiffers(registry),
       readOnly !== true &&
-      this.idAllocator.acquirePartition(registry, node, idBlock, usesLease && cluster.autoincrement?.all),
+      this.idAllocator.acquirePartition(registry, node, former, usesLease && cluster.autoincrement?.all),
     ]);
     await this.followSettings(db, registry, cluster, node);
   }

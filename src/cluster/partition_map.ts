@@ -4,16 +4,12 @@
  * The blocks that no listed node has are free. The nth member gets at most an nth of them, so the size of a partition
  * depends on the number of members, and not on how many nodes there have been.
  */
-import { isConsecutive, RESERVE_SLOTS } from "../sqlite/metadata/id_blocks.ts";
+import { countMarginIds, isConsecutive, RESERVE_SLOTS } from "../sqlite/metadata/id_blocks.ts";
 import type { HighestIds } from "../sqlite/metadata/id_partitions.ts";
 import { MANAGED_ID_LIMIT } from "../sqlite/metadata/id_triggers.ts";
 
 /** Up to three members have a quarter of the blocks each. */
 const QUARTERS = 4;
-/** A removed node can still use this many of its blocks, because its application may outlive its membership. */
-const MARGIN_OWN_BLOCKS = 16;
-/** The smallest margin, in blocks of all nodes, for a node that may have been writing offline. */
-const FORGOTTEN_MARGIN_BLOCKS = 4_096;
 
 /** Of every `of` consecutive ID blocks, the one at index `place`. */
 interface Share {
@@ -90,8 +86,8 @@ export function removeHolder(
   if (own === undefined) return undefined;
   const isForgotten = removal === "forgotten";
   const period = Math.max(own.of, own.former?.of ?? 0);
-  const blocks = Math.max(MARGIN_OWN_BLOCKS * period, isForgotten ? FORGOTTEN_MARGIN_BLOCKS : 0);
-  const floor = mergeFloors(map.floor, addMargin(map, mergeFloors(own.floor, highest), BigInt(blocks * map.block)));
+  const margin = countMarginIds({ ...own, of: period, block: map.block }, isForgotten);
+  const floor = mergeFloors(map.floor, addMargin(map, mergeFloors(own.floor, highest), margin));
   if (!isForgotten || map.consecutiveBelow === undefined) return renewOffer({ ...map, nodes, floor });
   const slots = [1, 2].map((step) => ((map.reserveSlot ?? 0) + step) % RESERVE_SLOTS);
   return renewOffer({ ...map, nodes, floor, reserveSlot: slots.find((slot) => slot !== (own.reserveSlot ?? 0)) });

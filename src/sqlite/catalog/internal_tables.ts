@@ -158,6 +158,8 @@ export const BEFORE_RESTORES_KEY = "before restores";
 export const PASSED_RESTORES_KEY = "passed restores";
 /** See metadata/contested_columns.ts. */
 export const CONTESTED_KEY = "contested";
+/** Metadata key for the ID partition of the node from which a clone or snapshot was taken. */
+export const FORMER_PARTITION_KEY = "former lane";
 
 /** Moves counters from the node's reserve back to the highest ID, for a file that stops being this node. See id_blocks.ts. */
 function releaseIdReserves(db: Database): void {
@@ -174,7 +176,8 @@ function releaseIdReserves(db: Database): void {
 /** Removes node-specific state from a clone so that it can become a new node. The cluster's layout is kept. */
 export function clearNodeIdentity(db: Database): void {
   releaseIdReserves(db);
-  const identityKeys = ["id", "lane", LAST_RESTORE_TEST_KEY, LOCAL_RESTORES_KEY, BEFORE_RESTORES_KEY, CONTESTED_KEY]
+  db.exec(`UPDATE OR REPLACE ${NODE_TABLE} SET name = '${FORMER_PARTITION_KEY}' WHERE name = 'lane'`);
+  const identityKeys = ["id", LAST_RESTORE_TEST_KEY, LOCAL_RESTORES_KEY, BEFORE_RESTORES_KEY, CONTESTED_KEY]
     .map((name) => `'${name}'`);
   db.exec(`DELETE FROM ${NODE_TABLE} WHERE name IN (${identityKeys.join(", ")})`);
   // The new node has no change feed consumers yet. Databases from older Marmot versions lack this table.

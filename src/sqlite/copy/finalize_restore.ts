@@ -2,6 +2,8 @@
 import type { Database } from "../../core/database_interface.ts";
 import { transaction } from "../driver/connection.ts";
 import { runInThread } from "../driver/worker_thread.ts";
+import { skipFormerIds } from "../metadata/former_ids.ts";
+import type { IdBlocks } from "../metadata/id_blocks.ts";
 import { dropAllButSettings } from "../metadata/restored_settings.ts";
 
 /**
@@ -39,11 +41,11 @@ function integrityOfFile(path: string): string[] {
 
 /**
  * Drops Marmot's tables and triggers with secure_delete, because the tables may contain values of deleted rows. Settings
- * that differ from those of a new cluster remain as views.
+ * that differ from those of a new cluster remain as views. The IDs continue beyond the `former` cluster's.
  */
-export function eraseInternalTables(db: Database): void {
+export function eraseInternalTables(db: Database, former: IdBlocks | undefined): void {
   db.exec("PRAGMA secure_delete = ON");
-  transaction(db, "IMMEDIATE", () => dropAllButSettings(db));
+  transaction(db, "IMMEDIATE", () => dropAllButSettings(db, former && skipFormerIds(db, former)));
 }
 
 /**

@@ -10,6 +10,10 @@ const MAX_RESERVE_BLOCKS = 1_024;
 /** The slots divide the range in which `isReserve` recognizes a reserve. */
 export const RESERVE_SLOTS = 8;
 const RESERVE_SLOT_IDS = MIN_CONSECUTIVE_LIMIT / 2 / RESERVE_SLOTS;
+/** A removed node can still use this many of its blocks, because its application may outlive its membership. */
+const MARGIN_OWN_BLOCKS = 16;
+/** The smallest margin, in blocks of all nodes, for a node that may have been writing offline. */
+const FORGOTTEN_MARGIN_BLOCKS = 4_096;
 
 /** The blocks of an ID partition: those whose number modulo `of`, a power of two, equals `place`. */
 export interface IdBlocks {
@@ -68,4 +72,9 @@ export function chooseCounter(highest: bigint, partition: IdBlocks, hasLease: bo
   }
   // The first block is left to the leased statement that crosses the limit.
   return hasLease ? highest : nextIdInPartition(start + BigInt(block), partition) - 1n;
+}
+
+/** Returns how many IDs above the highest known one are left to a removed node. */
+export function countMarginIds({ of, block }: IdBlocks, isForgotten: boolean): bigint {
+  return BigInt(Math.max(MARGIN_OWN_BLOCKS * of, isForgotten ? FORGOTTEN_MARGIN_BLOCKS : 0) * block);
 }

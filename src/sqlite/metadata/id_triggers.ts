@@ -4,6 +4,7 @@
  * SQLite parses every trigger on each new connection, so the triggers of a table only pass its name and the ID to one
  * shared trigger, by inserting them into a table that stays empty. All of this must work in SQLite 3.9.2.
  */
+import type { Database } from "../../core/database_interface.ts";
 import { PREFIX, type Table } from "../catalog/introspect.ts";
 import type { NewTrigger } from "../catalog/trigger_writer.ts";
 import { id, quoteString } from "../driver/quote.ts";
@@ -63,4 +64,13 @@ function buildTableTriggers(table: Table, { place, of, block }: IdBlocks): NewTr
     };
   };
   return [trigger("ids", "INSERT"), trigger("moved", `UPDATE OF ${key}`)];
+}
+
+/** Reads a partition back from its triggers, which are its only trace in a snapshot of version 0.11 or older. */
+export function readTriggerBlocks(db: Database): IdBlocks | undefined {
+  const sql = db.prepare("SELECT sql FROM main.sqlite_schema WHERE name GLOB ?").all(`${PREFIX}*_ids`).join();
+  const [, half, mask, start] = /\+ 1\) \/ (\d+) & (\d+) <> (\d+)/.exec(sql)?.map(Number) ?? [];
+  const [, last] = /WHERE NEW\.id < (\d+)/.exec(sql)?.map(Number) ?? [];
+  if (half === undefined) return undefined;
+  return { place: start! / 2, of: (mask! + 1) / 2, block: 2 * half, consecutiveBelow: last && last + 1 };
 }

@@ -14,3 +14,8 @@ export function hasPeers(db: Database): boolean {
 export function recordPeers(db: Database, exist: boolean): void {
   writeMetadata(db, METADATA_KEY, String(exist));
 }
+
+/** Like `hasPeers`, for a restored database. It has no ID, and nodes may have joined since its snapshot. */
+export function hadPeers(db: Database): boolean {
+  return readMetadata(db, METADATA_KEY) === "true" || readOrigins(db).length > 1;
+}

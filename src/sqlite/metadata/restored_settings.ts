@@ -35,6 +35,8 @@ export interface ClusterSettings {
   readonly idBlock?: number | undefined;
   /** Absent if virtual tables are not replicated. */
   readonly virtualTables?: true | undefined;
+  /** The first slot for reserves, if members of the backup's cluster may still use theirs. See `IdBlocks`. */
+  readonly reserveSlot?: number | undefined;
 }
 
 export const DEFAULT_SETTINGS: ClusterSettings = { merge: { mode: "column", tables: [] }, keyless: true };
@@ -80,10 +82,10 @@ export function readSettings(db: Database): ClusterSettings {
  * inside a transaction.
  * @returns the names of the dropped objects
  */
-export function dropAllButSettings(db: Database): string[] {
+export function dropAllButSettings(db: Database, reserveSlot?: number): string[] {
   const [settings, autoincrement] = [readSettings(db), readEffectivePolicy(db)];
   const dropped = dropInternalObjects(db);
-  writeRestoredSettings(db, settings);
+  writeRestoredSettings(db, { ...settings, reserveSlot });
   const { all, tables, reverted = [], version } = autoincrement;
   // Version 0 would mean that nobody has chosen, and the new cluster would then get the default.
   if (!all || tables.length + reverted.length > 0) {

@@ -17,6 +17,8 @@ import {
   REBUILD_ADVICE,
   rebuildSql,
 } from "../../../sqlite/catalog/derived_tables.ts";
+import { readFormerBlocks } from "../../../sqlite/metadata/former_ids.ts";
+import type { IdBlocks } from "../../../sqlite/metadata/id_blocks.ts";
 import type { Store } from "../../../core/store_interface.ts";
 import { damagedSnapshotError, type Manifest } from "../../../snapshot/manifest.ts";
 import { findRecoveryPoint, type RecoveryPoint, type RecoveryTarget } from "./recovery_points.ts";
@@ -85,9 +87,10 @@ export async function stageRestore(options: RestoreOptions): Promise<RestoreResu
     let replayed: ReplayResult = { behind: snapshot.behind, hasMigrated: false };
     let indexes: ReadonlySet<string> = new Set();
     await stageSnapshot(to, snapshot, context, async (tempPath) => {
+      const former = readFormerBlocks(tempPath);
       if (messages !== undefined) replayed = await options.replay(tempPath, messages);
       options.inspect?.(tempPath);
-      indexes = finalizeDatabase(tempPath, runtime.log);
+      indexes = finalizeDatabase(tempPath, former, runtime.log);
       await withProgress(
         runtime,
         "checking integrity",
@@ -162,9 +165,9 @@ export async function previewRestore(
 }
 
 /** Removes the internal tables, and checks the search indexes that no trigger maintains. Returns their folded names. */
-function finalizeDatabase(path: string, log: Log): Set<string> {
+function finalizeDatabase(path: string, former: IdBlocks | undefined, log: Log): Set<string> {
   using db = openDatabase(path);
-  eraseInternalTables(db);
+  eraseInternalTables(db, former);
   const names = listUntriggeredIndexes(db).map(({ name }) => name);
   for (const index of names) {
     if (!matchesContent(db, index)) log.warn(`${OUTDATED_INDEX_WARNING}: ${rebuildSql(index)}`, { index });
