@@ -137,7 +137,7 @@ test("ignores trailing blank lines in token files", async () => {
 test("only a passphrase of at least 32 characters gives a new store the lower work factor", async () => {
   for (const [passphrase, factor] of [["a".repeat(32), 16], ["🔑".repeat(31), 18]] as const) {
     await using folder = await tempFolder();
-    await new EncryptedStore(new FilesystemStore(folder.path), [passphrase]).put(NAMES[0]!, DATA, SIGNAL);
+    await (await openWithFile(folder, folder.path, `${passphrase}\n`)).put(NAMES[0]!, DATA, SIGNAL);
     const key = readFileSync(folder.file("keys", readdirSync(folder.file("keys"))[0]!), "latin1");
     assert.match(key, new RegExp(`-> scrypt \\S+ ${factor}\n`));
   }
