@@ -20,6 +20,7 @@ import process from "node:process";
 import { clearTimeout, setTimeout } from "node:timers";
 import { errorCode } from "../core/errors.ts";
 import { closeOnExit, PRIVATE_DIRECTORY_MODE, PRIVATE_FILE_MODE } from "./files.ts";
+import { inheritOwner } from "./inherited_owner.ts";
 
 /** Only Windows needs write access to sync a file. */
 export const SYNC_FLAGS: string = process.platform === "win32" ? "r+" : "r";
@@ -37,6 +38,7 @@ export function writeFileAtomic(
   try {
     const file = openSync(temporary, "wx", mode);
     try {
+      inheritOwner(temporary);
       writeFileSync(file, data);
       if (sync) fsyncSync(file);
     } finally {
@@ -56,6 +58,7 @@ export function writeFileAtomic(
 export async function writeFileAtomicAsync(path: string, data: Uint8Array, temporary: string): Promise<void> {
   {
     await using file = await open(temporary, "w", PRIVATE_FILE_MODE);
+    inheritOwner(temporary);
     await file.writeFile(data);
     await file.sync();
   }
@@ -75,6 +78,7 @@ export async function syncDirectoryAsync(path: string): Promise<void> {
 
 export function appendDurably(path: string, text: string): void {
   appendFileSync(path, text, { mode: PRIVATE_FILE_MODE });
+  inheritOwner(path);
   syncFile(path);
   syncDirectory(dirname(path));
 }
@@ -115,12 +119,17 @@ export function writeSymbolicLink(path: string, target: string): void {
 
 /** Creates a directory and its missing parents, which by default only their owner can use. */
 export function createDirectoryDurably(path: string, mode: number = PRIVATE_DIRECTORY_MODE): void {
-  const parents: string[] = [];
+  const missing: string[] = [];
   for (let folder = resolve(path); !existsSync(folder) && folder !== dirname(folder); folder = dirname(folder)) {
-    parents.push(dirname(folder));
+    missing.unshift(folder);
   }
-  mkdirSync(path, { recursive: true, mode });
-  for (const parent of parents) syncDirectory(parent);
+  for (const folder of missing) {
+    mkdirSync(folder, { recursive: true, mode });
+    inheritOwner(folder);
+  }
+  // This fails if a file is in the way.
+  if (missing.length === 0) mkdirSync(path, { recursive: true, mode });
+  for (const folder of missing.toReversed()) syncDirectory(dirname(folder));
 }
 
 /** Makes the creation, renaming and removal of a directory's entries durable. */

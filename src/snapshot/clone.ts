@@ -50,6 +50,7 @@ import { isPartlyInstalled, isSchemaInstalled } from "../sqlite/install/installe
 import { configureTemporaryCopy, journalMode, readDatabaseSize } from "../sqlite/driver/pragmas.ts";
 import { schemaVersion } from "../sqlite/catalog/introspect.ts";
 import { renameDurably } from "../runtime/atomic_file.ts";
+import { inheritOwner } from "../runtime/inherited_owner.ts";
 import { FileCommitSync } from "../runtime/commit_sync.ts";
 import { findUncapturedRows } from "../sqlite/mirror/install_mirrors.ts";
 import { removeIdentity } from "../sqlite/install/node_identity.ts";
@@ -228,6 +229,7 @@ function createTempFile(path: string, source: Stats): void {
   try {
     removeDatabase(path);
     writeFileSync(path, "", { mode: PRIVATE_FILE_MODE });
+    inheritOwner(path);
     const groupMode = statSync(path).gid === source.gid ? source.mode : source.mode << 3;
     chmodSync(path, PRIVATE_FILE_MODE | groupMode & GROUP_PERMISSIONS | source.mode & OTHER_PERMISSIONS);
   } catch (cause) {

@@ -34,6 +34,7 @@ import {
   syncAtCheckpoints,
 } from "../sqlite/driver/pragmas.ts";
 import { createDirectoryDurably } from "../runtime/atomic_file.ts";
+import { keepOwner } from "../runtime/inherited_owner.ts";
 import { describeOwner } from "../runtime/permissions.ts";
 import { markDamaged } from "./damage_marker.ts";
 import { originalPath } from "../runtime/original_database.ts";
@@ -133,6 +134,7 @@ export function findDatabase(path: string, create: boolean): NodePlace {
       EXIT.database,
     );
   }
+  keepOwner(`${dbPath}-marmot`);
   return { dbPath, folder: `${dbPath}-marmot`, created };
 }
 
@@ -161,6 +163,7 @@ export function createDataDirectory({ folder }: NodePlace): void {
     createDirectoryDurably(folder);
     chmodSync(folder, PRIVATE_DIRECTORY_MODE);
   });
+  keepOwner(folder);
 }
 
 /** Ensures that only one Marmot process runs on a database. The operating system releases it when the process exits. */

@@ -2,12 +2,15 @@
 import assert from "node:assert/strict";
 import { Buffer } from "node:buffer";
 import { createHash } from "node:crypto";
-import { chmod, mkdir, readdir, readFile, stat, writeFile } from "node:fs/promises";
+import { chmod, chown, mkdir, readdir, readFile, rm, stat, symlink, writeFile } from "node:fs/promises";
 import { dirname, join } from "node:path";
-import { env } from "node:process";
+import process, { env } from "node:process";
 import { test } from "node:test";
 import { EXIT, MarmotError } from "../../src/core/errors.ts";
 import { type BundledBinary, extractNatsServer } from "../../src/broker/server/bundled_binary.ts";
+import { reserveAddress, startEmbedded } from "../harness/embedded.ts";
+import { natsServerProgram } from "../harness/nats.ts";
+import { skipTest } from "../harness/skip.ts";
 import { tempFolder } from "../harness/tmp.ts";
 
 /** Returns a script that only prints a nats-server version, which is all that extraction checks. */
@@ -97,4 +100,30 @@ test("rejects a corrupt bundled nats-server", async () => {
     extract(folder.file("cache"), folder.file("beside"), damaged),
     /is corrupt; download Marmot again/,
   );
+});
+
+test("a restart selects the binary again, because the previous one may have been deleted", async () => {
+  await using folder = await tempFolder();
+  const [program, before] = [await natsServerProgram(), env.PATH];
+  for (const name of ["cleaned", "kept"]) {
+    await mkdir(folder.file(name));
+    await symlink(program, folder.file(name, "nats-server"));
+  }
+  env.PATH = [folder.file("cleaned"), folder.file("kept"), before].join(":");
+  using _path = { [Symbol.dispose]: () => void (env.PATH = before) };
+  const options = { folder: folder.file("my.db-marmot"), program: undefined, listen: await reserveAddress() };
+  await using embedded = await startEmbedded(options);
+  await rm(folder.file("cleaned"), { recursive: true });
+  process.kill(embedded.server.pid!, "SIGKILL");
+  assert.match(await embedded.log.waitFor(/broker restarted|cannot restart/), /broker restarted/);
+});
+
+test("without a cache, root extracts next to a data directory that belongs to another user", async (context) => {
+  if (process.geteuid?.() !== 0) return skipTest(context, "only root can give a directory away");
+  await using folder = await tempFolder();
+  await writeFile(folder.file("cache"), "");
+  await mkdir(folder.file("data"));
+  for (const path of [folder.path, folder.file("data")]) await chown(path, 2001, 2001);
+  const path = await extract(folder.file("cache"), folder.file("data"));
+  for (const own of [path, dirname(path), folder.file("data-root")]) assert.equal((await stat(own)).uid, 0);
 });

@@ -1,5 +1,5 @@
 /**
- * Extracts the nats-server binary that is bundled with a standalone Marmot executable. It is extracted once, into a
+ * Extracts the nats-server binary that is bundled with a standalone Marmot executable. It is extracted if missing, into a
  * directory that only the current user can write, and its digest is verified at every start.
  */
 import { createHash } from "node:crypto";
@@ -12,6 +12,7 @@ import * as v from "valibot";
 import { errorCode, errorMessage, EXIT, MarmotError } from "../../core/errors.ts";
 import { BINARY_NAME, getCacheDirectory, type NatsServerBinary, readNatsServerVersion } from "./find_binary.ts";
 import { writeFileAtomic } from "../../runtime/atomic_file.ts";
+import { isRootInForeign } from "../../runtime/inherited_owner.ts";
 
 /** scripts/build.ts places both files next to the bundle that contains this module. */
 const MANIFEST_URL = new URL("./nats-server.json", import.meta.url);
@@ -46,8 +47,10 @@ export function findBundledNatsServer(): BundledBinary | undefined {
  */
 export async function extractNatsServer(binary: BundledBinary, folder: string): Promise<NatsServerBinary> {
   const cache = getCacheDirectory();
+  // Root must not run a file that belongs to another user.
+  const fallback = isRootInForeign(folder) ? `${folder}-root` : folder;
   const failures: string[] = [];
-  for (const parentDirectory of [...(cache === undefined ? [] : [join(cache, "marmot")]), folder]) {
+  for (const parentDirectory of [...(cache === undefined ? [] : [join(cache, "marmot")]), fallback]) {
     try {
       return { path: await extractInto(parentDirectory, binary), version: binary.version };
     } catch (error) {

@@ -1,7 +1,5 @@
 /** `marmot cluster take-over`: makes this node run the only broker after the permanent loss of the others. */
-import { statSync } from "node:fs";
 import { join } from "node:path";
-import process from "node:process";
 import { KEY_FILE } from "../../app/join_by_invitation.ts";
 import { hasCommandStore } from "../../app/saved_settings.ts";
 import { planMemberTakeover } from "../../app/member_takeover.ts";
@@ -39,7 +37,6 @@ export async function takeOver(context: CommandContext, force: boolean): Promise
   const { dbPath } = context;
   const place = findDatabase(dbPath, false);
   const { folder } = place;
-  requireOwner(folder);
   const member = readMemberFile(folder);
   const clustered = await planTakeover(folder, member && join(folder, KEY_FILE));
   const takeover = clustered ?? (member && planMemberTakeover(folder, member));
@@ -78,15 +75,6 @@ export async function takeOver(context: CommandContext, force: boolean): Promise
     .then((store) => compareAllWithBackup(place, store, AbortSignal.timeout(STORE_TIMEOUT_MS)))
     .catch((error) => [`Warning: ${errorMessage(error)}`]);
   return [summary, ...notes].join("\n");
-}
-
-/** The node could not read the keys and records that root would write. */
-function requireOwner(folder: string): void {
-  const uid = statSync(folder, { throwIfNoEntry: false })?.uid ?? 0;
-  if (process.geteuid?.() !== 0 || uid === 0) return;
-  throw takeoverError(
-    `${folder} belongs to user ${uid}. Run the command as that user, as in \`sudo -u '#${uid}' marmot\``,
-  );
 }
 
 /** @param member the node, if it has no copy of the streams */

@@ -15,6 +15,7 @@ import { filesDatabasePath, readSite, selectStarted, toKind } from "../../../sta
 import { type CommandContext, openStore } from "../../../cli/commands/context.ts";
 import type { Report } from "../../../cli/commands/output.ts";
 import { type ClusterRestoreRequest, restoreCluster, type RestoredDatabase } from "./restore_cluster.ts";
+import { giveContents } from "../../../runtime/inherited_owner.ts";
 import { type RestoreRequest, stageDatabase } from "./snapshots.ts";
 import { parseTimeArgument } from "../../../cli/commands/timestamps.ts";
 import { combineReports, describeFailure, type NamedReport, toLabel } from "../../../cli/commands/whole_site.ts";
@@ -80,6 +81,7 @@ async function restoreDatabases(
   if (dryRun) return reports;
   for (const path of [to, ...staged.map(({ to }) => to)]) requireSpaceToInstall(path);
   for (const { to, point } of staged) await installRestored(to, point.snapshot.id, log);
+  if (stagedFolder !== undefined) giveContents(stagedFolder);
   await installRestored(to, main.point.snapshot.id, log, stagedFolder);
   return reports;
 }
