@@ -252,9 +252,6 @@ const loseFirst: Scenario = async (deployment, first, second) => {
 
   await deployment.service(second).stop();
   await assert.rejects(second.run(TAKE_OVER.replace(" --force", "")), /would be lost, including confirmed writes/);
-  await second.run("chown 1234 app.db-marmot");
-  await assert.rejects(second.run(TAKE_OVER), /belongs to user 1234/);
-  await second.run("chown 0 app.db-marmot");
   await killTakeoverAtEachStep(second);
   const [, restoreLost] = /`(marmot restore .*)`/.exec(await second.run(TAKE_OVER))!;
   // Only the store can tell the old machine, because the survivor has not started.

@@ -250,7 +250,8 @@ test(
     await b.stop();
     await b.app.run("VACUUM INTO ?", kept);
     await b.restartWithoutDatabase();
-    await b.app.script(`ATTACH '${kept}' AS kept; INSERT OR IGNORE INTO note SELECT * FROM kept.note; DETACH kept`);
+    const copyBack = "INSERT OR ABORT INTO note SELECT * FROM kept.note EXCEPT SELECT * FROM note";
+    await b.app.script(`ATTACH '${kept}' AS kept; ${copyBack}; DETACH kept`);
     await converged();
     const names = ["both", "since 1", "since 2", "only b", "later"];
     assert.deepEqual(await Promise.all(names.map((name) => countNotes(a, name))), names.map(() => 10));
