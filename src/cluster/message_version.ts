@@ -3,8 +3,10 @@
  * in the stream as a new nonce, so a positive answer is reused until the nonces change, and costs no messages.
  */
 import type { Registry } from "../core/broker_interface.ts";
+import { selectLeased } from "../core/registry_client.ts";
 import type { Runtime } from "../core/runtime_interface.ts";
 import type { LastAccepted } from "../wire/acceptance.ts";
+import { OriginMap } from "../wire/origin_map.ts";
 import { readNodeReports } from "./node_directory.ts";
 import { listNodesWithout, VERSION_5_FEATURE } from "./node_report.ts";
 
@@ -61,15 +63,19 @@ export class MessageVersionCheck {
     const old = listNodesWithout(this.feature, reports);
     // Version 0.1 writes no report. A node that is only slow to write its first one passes a later check.
     const unlisted = origins.filter((origin) => origin !== ownId && !reports.some(({ id }) => id === origin));
-    const isRunning = await Promise.all(unlisted.map((origin) => registry.isLeased?.(origin)));
-    old.push(...unlisted.filter((_, index) => isRunning[index]));
+    old.push(...await selectLeased(registry, unlisted));
     if (old.length === 0) this.checkedProcesses = processes;
     else this.lastRefusalAt = this.options.runtime.clock.now();
     return old;
   }
 
   private describeProcesses(): string {
+    const origins = this.options.origins();
+    return origins instanceof OriginMap ? origins.summarizeIdle(this.listNonces) : this.listNonces();
+  }
+
+  private readonly listNonces = (): string => {
     const ownId = this.options.nodeId();
     return [...this.options.origins()].filter(([origin]) => origin !== ownId).map(([, { nonce }]) => nonce).join();
-  }
+  };
 }

@@ -15,6 +15,14 @@ export function supportsWatch(registry: KeyValueRegistry): boolean {
   return supportsKeys(registry) && registry.onChange !== undefined;
 }
 
+/** Returns the nodes whose lease a process holds. Those that departed long ago cost no request of their own. */
+export async function selectLeased(registry: Registry, nodeIds: readonly string[]): Promise<string[]> {
+  const recent = nodeIds.length > 1 ? await registry.listRecentlyLeased?.() : undefined;
+  const candidates = nodeIds.filter((id) => recent?.has(id) ?? true);
+  const isLeased = await Promise.all(candidates.map((id) => registry.isLeased?.(id)));
+  return candidates.filter((_, index) => isLeased[index]);
+}
+
 /** A registry key and the encoding of its value. Both are shared with other versions of Marmot and must not change. */
 export class RegistryKey<T> {
   /** @param decode receives undefined if the key is absent */

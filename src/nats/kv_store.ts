@@ -4,13 +4,15 @@
  */
 import { jetstream, type JetStreamClient, type JetStreamManager, type MsgRequest } from "@nats-io/jetstream";
 import type { KV } from "@nats-io/kv";
-import type { Msg } from "@nats-io/transport-node";
+import { headers, type Msg } from "@nats-io/transport-node";
 import type { NatsLink } from "./connection.ts";
 import { JETSTREAM, jetStreamCode } from "./errors.ts";
 import type { RequestKind } from "./leader_changes.ts";
 
 /** Long enough to cover a leader election. */
 const REQUEST_TIMEOUT_MS = 5_000;
+/** Without a limit, the lease of every node that ever ran would leave a marker. */
+const DELETE_MARKER_TTL = "10m";
 /** The header that carries the expected revision of a compare-and-set. */
 export const EXPECTED_REVISION_HEADER = "Nats-Expected-Last-Subject-Sequence";
 
@@ -86,6 +88,13 @@ export class KvStore {
     return stored === null ? undefined : { key: stored.subject.slice(this.#subject("").length), revision: stored.seq };
   }
 
+  /** Returns the last part of each key with this prefix, including deleted keys that still have a marker. */
+  async listSuffixes(prefix: string): Promise<string[]> {
+    const query = { subjects_filter: this.#subject(`${prefix}*`) };
+    const { state } = await this.#request("idempotent", () => this.manager.streams.info(`KV_${this.bucket}`, query));
+    return Object.keys(state.subjects ?? {}).map((subject) => subject.slice(this.#subject(prefix).length));
+  }
+
   /** Writes the key whatever its revision. */
   async put(key: string, text: string): Promise<void> {
     await this.#request("once", () => this.#publish(key, text, undefined, undefined));
@@ -98,7 +107,10 @@ export class KvStore {
 
   /** Deletes the key if it is still at `revision`. Returns false on a conflict. */
   async delete(key: string, revision: number): Promise<boolean> {
-    return await this.#compareAndSet(() => this.kv.delete(key, { previousSeq: revision }).then(() => 1)) !== undefined;
+    const marker = { headers: headers(), expect: { lastSubjectSequence: revision }, ttl: DELETE_MARKER_TTL };
+    marker.headers.set("KV-Operation", "DEL");
+    const publish = async () => (await this.#client.publish(this.#subject(key), "", marker)).seq;
+    return await this.#compareAndSet(publish) !== undefined;
   }
 
   #request<T>(kind: RequestKind, send: () => Promise<T>): Promise<T> {

@@ -246,6 +246,14 @@ export class KvRegistry implements Registry {
     return await this.#read(`lease.${nodeId}`) !== undefined;
   }
 
+  async listRecentlyLeased(): Promise<ReadonlySet<string>> {
+    try {
+      return new Set(await this.store.listSuffixes("lease."));
+    } catch (error) {
+      throw wrapJetStreamError("list the leases of the nodes", error);
+    }
+  }
+
   async #read(key: string): Promise<string | undefined> {
     try {
       return (await this.store.get(key)).text;

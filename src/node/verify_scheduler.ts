@@ -11,7 +11,7 @@ import { toDatabaseError } from "../state/data_directory.ts";
 import { msSince } from "../core/problems.ts";
 import { BacklogTracker } from "../cluster/backlog_tracker.ts";
 import { listNodes } from "../cluster/node_directory.ts";
-import { jsonKey, supportsWatch } from "../core/registry_client.ts";
+import { jsonKey, selectLeased, supportsWatch } from "../core/registry_client.ts";
 import { runTask } from "../core/task_runner.ts";
 import { type Claim, TaskLease, TimestampClamp } from "../core/task_lease.ts";
 import {
@@ -306,12 +306,10 @@ class VerifyScheduler {
       runs: state === "runs" || id === nodeId,
     }));
     const origins = new Set(this.broker.streams.flatMap((_, shard) => [...applier.getAcceptanceState(shard).keys()]));
-    for (const id of [nodeId, ...origins]) {
-      if (found.some((member) => member.id === id)) continue;
-      if (id === nodeId) found.push({ id, name: this.node.place.dbPath, runs: true });
-      else if (await this.registry.isLeased?.(id)) found.push({ id, name: `${id} (version 0.1)`, runs: false });
-    }
-    return found;
+    const isUnlisted = (id: string) => !found.some((member) => member.id === id);
+    if (isUnlisted(nodeId)) found.push({ id: nodeId, name: this.node.place.dbPath, runs: true });
+    const old = await selectLeased(this.registry, [...origins].filter(isUnlisted));
+    return [...found, ...old.map((id) => ({ id, name: `${id} (version 0.1)`, runs: false }))];
   }
 }
 

@@ -21,6 +21,7 @@ import {
 import { backUpInternalTables } from "../sqlite/install/copy_internal_tables.ts";
 import type { LastAccepted } from "../wire/acceptance.ts";
 import { bytesToHex } from "../wire/bytes.ts";
+import { OriginMap } from "../wire/origin_map.ts";
 import { hasInternalTables, readMetadata } from "../sqlite/catalog/internal_tables.ts";
 import { listGoChangeLogs } from "../sqlite/changelog/go_change_log.ts";
 import { formatCommand } from "../core/format.ts";
@@ -83,12 +84,26 @@ function readPositions(place: NodePlace, nodeId: string): SavedPositions | undef
   }
 }
 
+/** Returns a shard's JSON in three sections, of which a commit usually changes only the last. */
+function formatPosition({ cursor, seen }: ShardPosition, shard: number): string[] {
+  const origins = seen instanceof OriginMap ? seen : new OriginMap(seen);
+  const [idle, active] = [origins.summarizeIdle(formatItems), formatItems([...origins.active])];
+  const rest = `${idle && active ? "," : ""}${active}],"cursor":${JSON.stringify(cursor)}}`;
+  return [`${shard > 0 ? "," : ""}{"seen":[`, idle, rest];
+}
+
+const formatItems = (items: readonly unknown[]): string => JSON.stringify(items).slice(1, -1);
+/** Returns true for the last section of a shard. Section 0 identifies the node. */
+const isVariable = (section: number): boolean => section > 0 && section % 3 === 0;
+
 /** Keeps the backup of the internal tables and the positions file up to date. */
 export class MetadataBackup {
   /** The descriptor of positions.json, which stays open because the file is written after every commit. */
   private positionsFile: number | undefined;
   /** The length of positions.json. The file is padded instead of truncated, so that a crash cannot leave it empty. */
   private positionsLength = 0;
+  /** The text of positions.json, which is ASCII. A section that stays the same is not written again. */
+  private sections: readonly string[] = [];
   private readonly boot = identifyBoot();
   private nextBackupAt = 0;
   /** The schema version and commit time that the backup reflects. */
@@ -97,16 +112,31 @@ export class MetadataBackup {
 
   constructor(private readonly db: Database, private readonly place: NodePlace, private readonly runtime: Runtime) {}
 
-  /** Saves the shard positions after a commit that advanced a cursor. This is one short write without a sync. */
+  /** Saves the shard positions after a commit that advanced a cursor. This is a short write per shard, without a sync. */
   savePositions(id: string, shards: RecentState["shards"]): void {
-    const positions = shards?.map(({ cursor, seen }) => ({ cursor, seen: [...seen] }));
-    const text = JSON.stringify({ id, boot: this.boot, shards: positions });
+    const [identity, previous] = [JSON.stringify({ id, boot: this.boot }), this.sections];
+    const texts = shards
+      ? [`${identity.slice(0, -1)},"shards":[`, ...shards.flatMap(formatPosition), "]}"]
+      : [identity];
+    const sections = texts.map((text, index) => isVariable(index) ? text.padEnd(previous[index]?.length ?? 0) : text);
+    // Only variable sections may be written separately, so that a crash between two writes leaves valid positions.
+    const isInPlace = sections.every((text, index) =>
+      isVariable(index) ? text.length === previous[index]?.length : text === previous[index]
+    );
+    this.sections = [];
     try {
       this.positionsFile ??= openSync(positionsPath(this.place), "w", PRIVATE_FILE_MODE);
-      // Write bytes, because Deno ignores the position and appends when given a string.
-      const bytes = Buffer.from(text.padEnd(this.positionsLength));
-      writeSync(this.positionsFile, bytes, 0, bytes.length, 0);
-      this.positionsLength = Math.max(this.positionsLength, text.length);
+      let offset = 0;
+      for (const [index, text] of (isInPlace ? sections : [sections.join("").padEnd(this.positionsLength)]).entries()) {
+        if (text !== previous[index]) {
+          // Write bytes, because Deno ignores the position and appends when given a string.
+          const written = writeSync(this.positionsFile, Buffer.from(text), 0, text.length, offset);
+          this.positionsLength = Math.max(this.positionsLength, offset + written);
+          if (written < text.length) return;
+        }
+        offset += text.length;
+      }
+      this.sections = sections;
     } catch {
       // The disk is probably full. A restore then uses older positions.
     }
@@ -116,6 +146,7 @@ export class MetadataBackup {
     if (this.positionsFile !== undefined) closeSync(this.positionsFile);
     // This method may be called again after the descriptor number has been reused for another file.
     this.positionsFile = undefined;
+    this.sections = [];
   }
 
   /**

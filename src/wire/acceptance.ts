@@ -13,6 +13,7 @@ import {
   listOpenTickets,
   WITHOUT_WORK_BASE,
 } from "./lease_records.ts";
+import { OriginMap } from "./origin_map.ts";
 
 /** Identifies the last message accepted from an origin. Stored as JSON. */
 export interface LastAccepted {
@@ -44,7 +45,7 @@ export class Acceptance {
   private readonly seen: Map<string, LastAccepted>;
 
   constructor(seen: ReadonlyMap<string, LastAccepted>) {
-    this.seen = new Map(seen);
+    this.seen = new OriginMap(seen);
   }
 
   getLastAccepted(origin: string): LastAccepted | undefined {

@@ -4,6 +4,7 @@
  * A request draws the next ticket, and the origin with the lowest open ticket holds the lease. Each origin's ticket is
  * part of its acceptance state, so everything that carries cursors, such as a clone or a snapshot, carries the lease.
  */
+import { OriginMap } from "./origin_map.ts";
 import { LEASE_USES, type LeaseUse } from "../core/write_lease_interface.ts";
 import { type ByteReader, type ByteWriter, malformedMessage } from "./bytes.ts";
 
@@ -47,12 +48,28 @@ export interface OpenTicket {
   readonly isMigrating?: true;
 }
 
-type Origins = ReadonlyMap<string, { readonly epoch: number; readonly lease?: LeaseState }>;
+type Origin = readonly [id: string, state: { readonly epoch: number; readonly lease?: LeaseState }];
+type Origins = ReadonlyMap<string, Origin[1]>;
+
+/** Leaves out the idle origins that cannot affect the result of any function in this file. */
+export function selectDecisive(origins: Origins): Origin[] {
+  return origins instanceof OriginMap ? [...origins.summarizeIdle(selectLatest), ...origins.active] : [...origins];
+}
+
+/** Keeps the open tickets, the latest ticket of each kind, and two batches, because a caller may exclude one origin. */
+function selectLatest(origins: readonly Origin[]): Set<Origin> {
+  const users = origins.filter(([, { lease }]) => lease !== undefined);
+  const sortBy = (key: "ticket" | "batch") =>
+    users.toSorted(([, a], [, b]) => (a.lease![key] ?? 0) - (b.lease![key] ?? 0));
+  const latest = new Map(sortBy("ticket").map((origin) => [origin[1].lease!.withoutWork, origin]));
+  const open = users.filter(([, { lease }]) => lease!.use !== null);
+  return new Set([...open, ...latest.values(), ...sortBy("batch").slice(-2)]);
+}
 
 /** Returns the open tickets in order. The first one holds the lease. */
 export function listOpenTickets(origins: Origins): OpenTicket[] {
   const open: OpenTicket[] = [];
-  for (const [origin, { lease }] of origins) {
+  for (const [origin, { lease }] of selectDecisive(origins)) {
     if (lease === undefined || lease.use === null) continue;
     const { ticket, use, isMigrating } = lease;
     open.push({ origin, ticket, use, ...isMigrating && { isMigrating } });
@@ -62,16 +79,16 @@ export function listOpenTickets(origins: Origins): OpenTicket[] {
 
 /** Returns true if any node has requested the lease for work. Migrations alone do not count. */
 export function isLeaseInUse(origins: Origins): boolean {
-  return origins.values().some(({ lease }) => hasRequestedWork(lease));
+  return selectDecisive(origins).some(([, { lease }]) => hasRequestedWork(lease));
 }
 
 export function findLastTicket(origins: Origins): number {
-  return origins.values().reduce((highest, { lease }) => Math.max(highest, lease?.ticket ?? 0), 0);
+  return selectDecisive(origins).reduce((highest, [, { lease }]) => Math.max(highest, lease?.ticket ?? 0), 0);
 }
 
 /** Returns true if a ticket for work is open, or was drawn after the given one. */
 export function hasWorkAfter(origins: Origins, ticket: number): boolean {
-  return origins.values().some(({ lease }) =>
+  return selectDecisive(origins).some(([, { lease }]) =>
     lease !== undefined && lease.withoutWork === undefined && (lease.use !== null || lease.ticket > ticket)
   );
 }
@@ -88,14 +105,16 @@ export function holdsLeaseForWork(origins: Origins, origin: string): boolean {
 
 /** Returns the holder if it has announced a migration that has not ended. */
 export function findMigratingNode(origins: Origins): string | undefined {
-  for (const [origin, { lease }] of origins) if (lease?.isMigrating) return origin;
+  for (const [origin, { lease }] of selectDecisive(origins)) if (lease?.isMigrating) return origin;
   return undefined;
 }
 
 /** Returns the number of the latest leased batch of any origin but `except`, or 0 if there is none. */
 export function findLeasedBatch(origins: Origins, except?: string): number {
   let latest = 0;
-  for (const [origin, { lease }] of origins) if (origin !== except) latest = Math.max(latest, lease?.batch ?? 0);
+  for (const [origin, { lease }] of selectDecisive(origins)) {
+    if (origin !== except) latest = Math.max(latest, lease?.batch ?? 0);
+  }
   return latest;
 }
 

@@ -5,7 +5,7 @@ import { jetstreamManager } from "@nats-io/jetstream";
 import { Kvm } from "@nats-io/kv";
 import type { Registry, TablePlacement } from "../../src/core/broker_interface.ts";
 import { EXIT, IdentityConflictError } from "../../src/core/errors.ts";
-import { textKey } from "../../src/core/registry_client.ts";
+import { selectLeased, textKey } from "../../src/core/registry_client.ts";
 import { runTask } from "../../src/core/task_runner.ts";
 import { systemRuntime } from "../../src/runtime/system_runtime.ts";
 import { connectNats, type NatsLink } from "../../src/nats/connection.ts";
@@ -278,4 +278,19 @@ test("a watch on a closed connection reports the error to its loop instead of en
   const context = { runtime: systemRuntime(createRecordingLog()), signal: failed.signal };
   await runTask({ name: "read", wakeOn: [key.writes(registry)], run, problem }, context);
   assert.match(String(failed.signal.reason), /the connection is closed/);
+});
+
+test("finds the running nodes among a thousand departed ones with a few requests", async () => {
+  await using server = await startNatsServer();
+  await using node = await open(server, LASTING);
+  const { registry, link: { connection } } = node;
+  const lease = await registry.lease("node1", "nonce1", "a");
+  await (await registry.lease("node2", "nonce2", "b")).release();
+  const before = connection.stats().outMsgs;
+  assert.deepEqual(await selectLeased(registry, Array.from({ length: 1_000 }, (_, id) => `node${id}`)), ["node1"]);
+  assert.ok(connection.stats().outMsgs - before < 100);
+  const { streams } = await jetstreamManager(connection);
+  const marker = await streams.getMessage("KV_orders-registry", { last_by_subj: "$KV.orders-registry.lease.node2" });
+  assert.equal(marker!.header.get("Nats-TTL"), "10m");
+  await lease.release();
 });

@@ -5,7 +5,8 @@
  */
 import type { Delivery, LastAccepted } from "../../wire/acceptance.ts";
 import type { TableChanges } from "../../wire/change.ts";
-import { listOpenTickets } from "../../wire/lease_records.ts";
+import { listOpenTickets, selectDecisive } from "../../wire/lease_records.ts";
+import { OriginMap } from "../../wire/origin_map.ts";
 import { ConflictRecorder } from "./conflict_recorder.ts";
 import { assertInvariant } from "../../core/errors.ts";
 import { type ControlEvent, decodeItems, type FrameItem } from "./control_messages.ts";
@@ -137,7 +138,7 @@ export class Applier {
     this.preparer = new MessagePreparer(options, mapping, this.cursors, this.parkedTables, this.repairs, listRelated);
     this.partialShards = new Set(readPartiallyAppliedShards(options.db));
     this.shards = Array.from({ length: options.shards }, (_, shard): ShardState => {
-      return { cursor: this.cursors.read(shard), lastAccepted: this.cursors.readOrigins(shard) };
+      return { cursor: this.cursors.read(shard), lastAccepted: new OriginMap(this.cursors.readOrigins(shard)) };
     });
   }
 
@@ -444,7 +445,7 @@ export class Applier {
   /** A migration's updates do not count, because they would bring back every row that is deleted during it. */
   private findHolderAt({ message }: Delivery, tx: ApplyTransaction): string | undefined {
     if (message.kind !== "changes" || this.migration.isPending || !this.mapping.installed.usesLease) return undefined;
-    const origins = new Map([...this.getAcceptanceState(0), ...tx.shards.get(0)?.lastAccepted ?? []]);
+    const origins = new Map([...selectDecisive(this.getAcceptanceState(0)), ...tx.shards.get(0)?.lastAccepted ?? []]);
     return listOpenTickets(origins)[0]?.origin;
   }
 

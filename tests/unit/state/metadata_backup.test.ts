@@ -1,6 +1,6 @@
 /** Tests the backup of Marmot's internal tables that a node keeps in its data directory. */
 import assert from "node:assert/strict";
-import { copyFileSync, mkdirSync, writeFileSync } from "node:fs";
+import { copyFileSync, mkdirSync, readFileSync, writeFileSync } from "node:fs";
 import { test } from "node:test";
 import type { Database } from "../../../src/core/database_interface.ts";
 import { MetadataBackup } from "../../../src/state/metadata_backup.ts";
@@ -16,6 +16,9 @@ import {
 import { ParkedChangeStore, renameParkedTables } from "../../../src/sqlite/metadata/parked_changes.ts";
 import { backUpInternalTables } from "../../../src/sqlite/install/copy_internal_tables.ts";
 import { NO_AFFINITY, type TableChanges } from "../../../src/wire/change.ts";
+import type { LastAccepted } from "../../../src/wire/acceptance.ts";
+import { OriginMap } from "../../../src/wire/origin_map.ts";
+import { systemRuntime } from "../../../src/runtime/system_runtime.ts";
 import { withRowCounter } from "../../harness/counting.ts";
 import { createRecordingLog } from "../../harness/recording_log.ts";
 import { Random } from "../../harness/random.ts";
@@ -184,5 +187,36 @@ test("replaces an outdated or corrupt backup with a complete one", async () => {
   writeFileSync(older, "");
   backUpInternalTables(db, older, true);
   assert.deepEqual(readFileContents(older), readContents(db));
+  db.close();
+});
+
+test("saves the positions of all origins, and does not write those of departed nodes again", async () => {
+  await using folder = await tempFolder();
+  const db = createDatabase(folder.file("a.db"));
+  const place = findDatabase(folder.file("a.db"), false);
+  mkdirSync(place.folder);
+  const [path, random] = [`${place.folder}/positions.json`, new Random(1)];
+  const backup = new MetadataBackup(db, place, systemRuntime(createRecordingLog()));
+  const shards = [["departed"], []].map((ids) => ({
+    cursor: { sequence: 0, digest: null, time: 0 },
+    seen: new OriginMap<LastAccepted>(new Map(ids.map((id) => [id, { nonce: "n", epoch: 1, number: 1 }]))),
+  }));
+  for (let step = 0; step < 500; step++) {
+    const { cursor, seen } = random.pick(shards);
+    cursor.sequence++;
+    const nonce = random.below(20) === 0 ? "m" : "n";
+    seen.set(random.pick(["a", "b", "c"]), { nonce, epoch: random.below(12), number: random.below(12) });
+    const expected = random.below(20) === 0 ? undefined : shards;
+    backup.savePositions("a", expected);
+    const normalize = ({ cursor, seen }: typeof shards[number]) => ({ cursor, seen: new Map(seen) });
+    assert.deepEqual(JSON.parse(readFileSync(path, "utf8")).shards?.map(normalize), expected?.map(normalize));
+  }
+  for (const number of [100, 101, 102]) {
+    shards[0]!.seen.set("a", { nonce: "n", epoch: 1, number });
+    backup.savePositions("a", shards);
+    if (number === 100) writeFileSync(path, readFileSync(path, "utf8").replace("departed", "DEPARTED"));
+  }
+  assert.match(readFileSync(path, "utf8"), /DEPARTED.*"number":102/);
+  backup.update(1, 1, true);
   db.close();
 });
