@@ -4,10 +4,8 @@ import { randomUUID, X509Certificate } from "node:crypto";
 import { GATEWAY_SERVER_NAME } from "../../nats/address.ts";
 import { CERTIFICATE_PATTERN } from "../server/certificate.ts";
 
-const VALIDITY_YEARS = 30;
-const YEAR_MS = 365 * 24 * 60 * 60 * 1_000;
-/** Certificates are backdated to tolerate clock skew between machines. */
-const BACKDATE_MS = 24 * 60 * 60 * 1_000;
+/** Members pin the CA, so a limit would only lock them out after a wrong date on either side. */
+const ALWAYS = { notBefore: new Date(0), notAfter: new Date("9999-12-31T23:59:59Z") };
 const ALGORITHM = { name: "ECDSA", namedCurve: "P-256", hash: "SHA-256" };
 
 /** The CA certificate, server certificate and server key, in PEM format. */
@@ -18,7 +16,7 @@ export interface GatewayCertificates {
 }
 
 /** Creates a CA and a server certificate. The CA's key is discarded, because it never signs anything else. */
-export async function createGatewayCertificates(now = Date.now()): Promise<GatewayCertificates> {
+export async function createGatewayCertificates(period: typeof ALWAYS = ALWAYS): Promise<GatewayCertificates> {
   // These modules take 100 ms to load, so they are imported on demand.
   await import("reflect-metadata");
   const x509 = await import("@peculiar/x509");
@@ -27,11 +25,7 @@ export async function createGatewayCertificates(now = Date.now()): Promise<Gatew
   const generateKeyPair = () =>
     crypto.subtle.generateKey(ALGORITHM, true, ["sign", "verify"]) as Promise<CryptoKeyPair>;
   const [authorityKeys, keys] = [await generateKeyPair(), await generateKeyPair()];
-  const validity = {
-    notBefore: new Date(now - BACKDATE_MS),
-    notAfter: new Date(now + VALIDITY_YEARS * YEAR_MS),
-    signingAlgorithm: ALGORITHM,
-  };
+  const validity = { ...period, signingAlgorithm: ALGORITHM };
   const authority = await x509.X509CertificateGenerator.createSelfSigned({
     ...validity,
     // The name must be unique, because Bun tries only one of several CAs that share a name.

@@ -148,7 +148,7 @@ async function openGateway(
   // Keep the existing settings if possible, because the node may be about to open the gateway with them.
   const settings = keepsSettings
     ? existing
-    : folder.saveSettings(listen, existing ?? await createGatewayCertificates(Date.now()));
+    : folder.saveSettings(listen, existing ?? await createGatewayCertificates());
   let failure: string | undefined;
   for (const start = clock.now(); clock.now() - start < OPEN_TIMEOUT_MS && failure === undefined;) {
     if (await isOpen(settings)) return settings;

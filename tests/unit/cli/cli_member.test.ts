@@ -46,7 +46,7 @@ test("a node without a database logs which broker is unreachable and keeps retry
 
 test("rejects embedded broker options before a node joins, naming them as the user specified them", async () => {
   await using folder = await tempFolder();
-  const { authority } = await createGatewayCertificates(Date.now());
+  const { authority } = await createGatewayCertificates();
   const addresses = [`127.0.0.1:${await freePort()}`];
   const join = encodeInvitation({ addresses, authority, secret: "secret", expires: Date.now() + 60_000 });
   const baseFlags = { dbPath: folder.file("my.db"), listen: "127.0.0.1:4222" };
@@ -100,10 +100,19 @@ test("distinguishes a missing invitation file from a damaged invitation, which i
   ]);
 });
 
+test("new certificates are valid at any date", async () => {
+  const { authority, certificate } = await createGatewayCertificates();
+  for (const pem of [authority, certificate]) {
+    for (const now of [0, Date.now(), Date.UTC(9999, 0)]) assert.equal(describeClockSkew(pem, now), undefined);
+  }
+});
+
 test("reports clock skew instead of an untrusted CA", async () => {
   await using folder = await tempFolder();
+  // Versions up to 0.11 dated their certificates.
+  const inDays = (days: number) => new Date(Date.now() + days * 86_400_000);
   const createAuthority = async (days: number) =>
-    (await createGatewayCertificates(Date.now() + days * 86_400_000)).authority;
+    (await createGatewayCertificates({ notBefore: inDays(days - 1), notAfter: inDays(days + 10_950) })).authority;
   const [current, future, expired] = [
     await createAuthority(0),
     await createAuthority(3),
