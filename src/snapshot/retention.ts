@@ -1,4 +1,5 @@
 /** Selects the snapshots to keep. */
+import { findExpiredTime } from "../core/expiry.ts";
 import type { Manifest } from "./manifest.ts";
 import { diffTables } from "./table_changes.ts";
 
@@ -41,8 +42,12 @@ export function selectRetained(
     ...needed.slice(-Math.max(keep, MAX_MIGRATION_SNAPSHOTS)),
     ...others.slice(-keep),
   ];
-  const start = Math.max(...kept.map(({ time }) => Date.parse(time)).filter((time) => time <= now - maxAgeMs));
-  return kept.filter((one) => one === newest || Date.parse(one.time) >= start);
+  const past = snapshots.filter(({ time }) => Date.parse(time) <= now);
+  const expiredTime = findExpiredTime([now, ...past.map(({ time }) => Date.parse(time))], maxAgeMs);
+  // No snapshot is older than one that was taken before it, whatever its date.
+  const recent = past.find(({ time }) => Date.parse(time) > expiredTime);
+  const start = past.findLast((one) => kept.includes(one) && (recent === undefined || one.id < recent.id))?.id ?? "";
+  return kept.filter((one) => one === newest || one.id >= start);
 }
 
 /** Returns true if the archive may be unable to reach the snapshot from the previous one. */

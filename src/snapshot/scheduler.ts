@@ -262,10 +262,10 @@ export abstract class SnapshotScheduler<Context extends SnapshotContext = Snapsh
       // schedule.
       const isDue = now - last >= intervalMs + this.scheduleOffsetMs(record.node === node);
       const isRecent = Math.abs(now - record.time) < everyMs / CHECKS_PER_INTERVAL;
-      const isWanted = record.isWanted === true && (record.isUrgent === true || !isRecent);
       const wasClockSetBack = record.node === node && record.time > now;
+      const isWanted = wasClockSetBack || (record.isWanted === true && (record.isUrgent === true || !isRecent));
       const isOld = Math.round(Math.abs(now - record.time) / everyMs) >= MAX_INTERVALS;
-      const isForced = wasClockSetBack || (isDue && (isWanted || isMissing || (isOld && skipped !== undefined)));
+      const isForced = isDue && (isWanted || isMissing || (isOld && skipped !== undefined));
       const isScheduled = isForced || (isDue && !isUnchanged);
       // Without further changes, this snapshot is the last skipped one, and must not be counted twice.
       const count = (skipped?.count ?? 0) - Number(isScheduled && isUnchanged);

@@ -11,7 +11,7 @@ import { logName, valueColumn } from "../changelog/triggers.ts";
 import { fold, id } from "../driver/quote.ts";
 import type { InstalledState } from "../install/installed_state.ts";
 import { invalidateUndo } from "../install/undo_install.ts";
-import { ConflictStore } from "../metadata/conflicts.ts";
+import { buildExpiredSql, ConflictStore } from "../metadata/conflicts.ts";
 import { readPositions } from "../metadata/cursors.ts";
 import { DeletedParents } from "../metadata/deleted_parents.ts";
 import { GapRows } from "../metadata/gap_rows.ts";
@@ -26,7 +26,6 @@ import { LocalEffects, rebuildIndexes } from "./local_effects.ts";
 const MOVES = "temp.marmot_moves";
 const MOVED_ROWS = "temp.marmot_moved_rows";
 const RECORD_TABLE = `${PREFIX}renumbered`;
-const RECORD_RETENTION_MS = 30 * 24 * 3_600_000;
 
 export type Move = readonly [from: bigint, to: bigint];
 
@@ -122,8 +121,8 @@ export class IdMoves {
     if (usesLease) invalidateUndo(db, written);
     new DeletedParents(db).renumberChildren(this.formerIds);
     const time = Math.trunc(Math.max(streamTime, readPositions(db).get(0)?.time ?? 0));
-    db.exec(`CREATE TABLE IF NOT EXISTS main.${RECORD_TABLE}(time, node, table_name, old_id, new_id);
-      DELETE FROM ${RECORD_TABLE} WHERE time < ${time - RECORD_RETENTION_MS}`);
+    db.exec(`CREATE TABLE IF NOT EXISTS main.${RECORD_TABLE}(time, node, table_name, old_id, new_id)`);
+    db.exec(`DELETE FROM ${RECORD_TABLE} WHERE ${buildExpiredSql(db, RECORD_TABLE)}`);
     const insert = db.prepare(`INSERT INTO ${RECORD_TABLE} VALUES (${time}, ?, ?, ?, ?)`);
     for (const [table, ids] of this.formerIds) {
       for (const [to, from] of ids) insert.run(nodeId, table.name, from, to);

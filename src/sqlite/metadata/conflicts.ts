@@ -4,6 +4,7 @@
  * publishes it, so every node has the same log.
  */
 import type { Database, Row, Statement } from "../../core/database_interface.ts";
+import { findExpiredTime } from "../../core/expiry.ts";
 import {
   type Change,
   estimateBytes,
@@ -21,7 +22,7 @@ import { CONFLICTS_TABLE, readMetadata, writeMetadata } from "../catalog/interna
 import { LIMIT } from "../driver/quote.ts";
 import { PREFIX } from "../catalog/introspect.ts";
 
-/** Entries expire when they are this much older than the newest entry. */
+/** Entries expire when they are this much older than the newest entry. See `buildExpiredSql`. */
 const RETENTION_MS = 30 * 24 * 3_600_000;
 /** The log is trimmed each time it has received this share of a limit. */
 const TRIM_SHARE = 1 / 50;
@@ -270,9 +271,7 @@ export class ConflictStore {
     const remove = (where: string) =>
       db.prepare(`DELETE FROM ${CONFLICTS_TABLE} WHERE ${where} RETURNING ${IS_ENTRY}`).all().filter(([is]) => is)
         .length;
-    let trimmed = remove(
-      `time < (SELECT max(time) FROM ${CONFLICTS_TABLE}) - ${RETENTION_MS} AND sent AND NOT ${IS_COUNTER}`,
-    );
+    let trimmed = remove(buildExpiredSql(db, CONFLICTS_TABLE, `sent AND NOT ${IS_COUNTER} AND NOT ${IS_RESOLUTION}`));
     const size = this.measure(isPublished);
     if (size.entries > limits.entries) {
       const oldest =
@@ -298,6 +297,17 @@ export class ConflictStore {
       .get()!;
     return { entries: Number(entries), bytes: Number(bytes) };
   }
+}
+
+/**
+ * Returns the condition for the expired rows of a log with a `time` column, among those that match `where`. A row never
+ * expires before one that was stored earlier, so a wrong, old date does not remove it.
+ */
+export function buildExpiredSql(db: Database, table: string, where = "true"): string {
+  const times = db.prepare(`SELECT DISTINCT time FROM ${table} WHERE ${where}`).all().map(([time]) => Number(time));
+  const expiredTime = findExpiredTime(times, RETENTION_MS);
+  if (expiredTime === -Infinity) return "false";
+  return `${where} AND rowid < (SELECT min(rowid) FROM ${table} WHERE ${where} AND time > ${expiredTime})`;
 }
 
 function listRuns(oldIds: ReadonlyMap<bigint, bigint>): Renumbering["runs"] {

@@ -27,8 +27,8 @@ export const BACKUP: readonly Mutant[] = [
     "backup: base of the window expires",
     "backup invariant 3",
     "snapshot/retention",
-    ">= start",
-    ">= now - maxAgeMs",
+    "one.id >= start",
+    "Date.parse(one.time) >= now - maxAgeMs",
   ),
   mutant(
     "backup: manual snapshots count",

@@ -121,6 +121,16 @@ test("a node whose clock is ahead gives its snapshot the broker's time, and keep
   assert.ok(time >= before && time < before + HOUR_MS, manifests[0]!.time);
 });
 
+test("the snapshot after a clock was set back displaces no scheduled one", async () => {
+  await using folder = await tempFolder();
+  const world = new SchedulerWorld(folder);
+  await world.run("a", 2);
+  world.updateRecord({ node: "a", time: Date.now() + 5 * HOUR_MS });
+  await world.run("a", 2);
+  const { manifests } = await readManifests(new FilesystemStore(folder.file("a")), new AbortController().signal);
+  assert.deepEqual(manifests.map(({ unscheduled }) => unscheduled), [undefined, true]);
+});
+
 test("a node does not repeat a snapshot that includes its postponed acknowledgements", async () => {
   await using folder = await tempFolder();
   const world = new SchedulerWorld(folder);
