@@ -55,9 +55,8 @@ export class ArchiveWorld {
    * Stores the manifest of a snapshot and returns its ID.
    * @param pending the number of further messages per shard that are needed to make the snapshot consistent
    */
-  async snapshot(pending = 0, positions = this.positions, cluster = CLUSTER): Promise<string> {
+  async snapshot(pending = 0, positions = this.positions, cluster = CLUSTER, id = `s${this.now}`): Promise<string> {
     const time = new Date(this.now).toISOString();
-    const id = `s${this.now}`;
     const identity = {
       id,
       time,

@@ -26,9 +26,12 @@ import {
   type ArchiveEntry,
   computePosition,
   isAtOrBefore,
+  labelEntry,
+  MAX_SKEW_MS,
   type Position,
   type Positions,
   type SegmentName,
+  sumSequences,
 } from "./segment.ts";
 import type { SiteMarker } from "../snapshot/site_mark.ts";
 import type { BlockBackup } from "../snapshot/block_backup.ts";
@@ -65,8 +68,6 @@ const NO_SNAPSHOT_REASON =
   "has no snapshot that the archive can start from; it may have been emptied or replaced. A new snapshot will be taken soon";
 /** How often an idle archiver records that the archive is up to date. */
 const WATERMARK_INTERVAL_MS = 60_000;
-/** A larger difference between the clocks of a node and the broker is treated as a clock error. */
-const MAX_SKEW_MS = 60_000;
 
 interface ArchiverContext extends Pick<SnapshotContext, "dbPath" | "runtime" | "problems" | "signal"> {
   /** Returns when a graceful shutdown began, if it has. The archiver then stores messages without any delay. */
@@ -376,10 +377,7 @@ class Archiver {
     const digests = new Set<string>();
     let bytes = 0;
     for await (const { shard, message } of mergeStreams(this.streams, from, targets)) {
-      // A snapshot stamped by a fast clock must not postdate the changes that follow it.
-      if (this.chain.length === 0 && entries.length === 0 && time > message.time + MAX_SKEW_MS) {
-        since = time = message.time;
-      }
+      if (this.chain.length === 0 && entries.length === 0) since = time = await this.findChainStart(message.time);
       // Cap the timestamp at the local time, or a fast broker clock would postdate all later entries.
       time = Math.max(time, Math.min(message.time, Date.now()));
       entries.push({ shard, time, message });
@@ -388,8 +386,9 @@ class Archiver {
       for (const digest of blocks?.findBlocks(decodeMessage(message.data)) ?? []) digests.add(digest);
       if (bytes >= TARGET_SEGMENT_BYTES || digests.size >= TARGET_SEGMENT_BLOCKS) break;
     }
+    const label = labelEntry(entries.at(-1)!, Date.now());
     if (blocks !== undefined && digests.size > 0) {
-      const list = segmentListName(this.cluster, time, to[0]!.sequence);
+      const list = segmentListName(this.cluster, label, to[0]!.sequence);
       const heartbeat = { clock, intervalMs: SEGMENT_INTERVAL_MS, send: this.renewLease };
       await withHeartbeat(heartbeat, () => blocks.addSegment(list, digests));
     }
@@ -399,8 +398,16 @@ class Archiver {
     for (const segment of this.damaged) if (segment.name !== written.name) await this.archive.remove(segment);
     this.damaged = [];
     if (blocks !== undefined) await ARCHIVED_KEY.set(this.broker.registry, to[0]!.sequence);
-    await WATERMARK_KEY.set(this.broker.registry, { time, positions: to.map(({ sequence }) => sequence) });
+    await WATERMARK_KEY.set(this.broker.registry, { time: label, positions: to.map(({ sequence }) => sequence) });
     return to.every(({ sequence }, shard) => sequence >= targets[shard]!);
+  }
+
+  /** Returns the timestamp of a new chain, which sorts it after the chains with earlier positions. */
+  private async findChainStart(firstMessageTime: number): Promise<number> {
+    const { positions, time } = this.end!;
+    const earlier = (await this.archive.listChains()).flat().findLast(({ last }) => last < sumSequences(positions));
+    // A snapshot stamped by a fast clock must not postdate the changes that follow it.
+    return Math.max(time > firstMessageTime + MAX_SKEW_MS ? firstMessageTime : time, (earlier?.until ?? -1) + 1);
   }
 
   /**

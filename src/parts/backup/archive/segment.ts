@@ -19,6 +19,8 @@ const COMPRESSION_LEVEL = 3;
 /** Length of a truncated SHA-256 message digest, in hex digits. Cursors use the same length. */
 const DIGEST_DIGITS = 32;
 const POSITIONS_DIGEST_DIGITS = 16;
+/** A larger difference between two clocks, or a larger step back, is treated as a clock error. */
+export const MAX_SKEW_MS = 60_000;
 
 /**
  * Identifies a message in a shard. The digest detects a stream that was recreated or truncated and has a different
@@ -68,6 +70,11 @@ export interface SegmentName {
 
 export function computePosition({ sequence, data }: StreamMessage): Position {
   return { sequence, digest: createHash("sha256").update(data).digest("hex").slice(0, DIGEST_DIGITS) };
+}
+
+/** Returns the time to report. Archive timestamps stay in the future after a fast clock is corrected. */
+export function labelEntry({ time, message }: ArchiveEntry, now: number): number {
+  return time > now + MAX_SKEW_MS ? message.time : time;
 }
 
 export function sumSequences(positions: Positions): number {

@@ -2,7 +2,7 @@
 import { existsSync } from "node:fs";
 import { basename, dirname, join, resolve } from "node:path";
 import { resolveDatabasePaths } from "../../../state/database_paths.ts";
-import { findRecoveryPoint } from "../restore/recovery_points.ts";
+import { findRecoveryPoint, type RecoveryTarget } from "../restore/recovery_points.ts";
 import { installRestored, requireSpaceToInstall, requireUnused } from "../restore/restore.ts";
 import { blame, type DatabaseRecovery, findSiteRecovery } from "../restore/site_recovery.ts";
 import { type Manifest, readManifests } from "../../../snapshot/manifest.ts";
@@ -29,7 +29,7 @@ type PlacedRecovery = DatabaseRecovery & { readonly to: string };
 export async function restoreSite(context: CommandContext, given: RestoreRequest): Promise<Report> {
   const { to, at, snapshot: id, clusterId: cluster, force, dryRun } = given;
   const store = await openStore(context);
-  const target = { id, at: at === undefined ? undefined : parseTimeArgument("--at", at), cluster };
+  const target = { id, ...parseTarget(at), cluster };
   const { databases: [main, ...stored], missing, alignment } = await findSiteRecovery(store, target, context.signal);
   if (stored.length > 0 && !dryRun) checkDestination(resolve(to), force);
   const auxiliaries = stored.map((one) => ({ ...one, to: chooseDestination(one.name, given, main!.point.snapshot) }));
@@ -143,9 +143,9 @@ export async function restoreRunningSite(
   const auxiliaries = tables.length > 0 || site.named !== undefined ? [] : selectStarted(site);
   // The archives of a site end at different times, so its latest state is that of the present.
   const time = request.at ?? (id === undefined && auxiliaries.length > 0 ? "0s" : undefined);
-  const at = time === undefined ? undefined : parseTimeArgument("--at", time);
+  const target = parseTarget(time);
   const store = await openStore(context);
-  const databases: RestoredDatabase[] = [{ name: basename(dbPath), dbPath, target: { id, at } }];
+  const databases: RestoredDatabase[] = [{ name: basename(dbPath), dbPath, target: { id, ...target } }];
   const skipped: NamedReport[] = [];
   const snapshot = id === undefined ? undefined : (await findRecoveryPoint(store, { id }, signal)).snapshot;
   for (const auxiliary of auxiliaries) {
@@ -155,7 +155,7 @@ export async function restoreRunningSite(
       continue;
     }
     const { manifests } = await readManifests(openAuxiliaryStore(store, auxiliary.name), signal);
-    if (manifests.some(({ time }) => Date.parse(time) <= at!)) databases.push({ ...auxiliary, target: { at } });
+    if (manifests.some(({ time }) => Date.parse(time) <= target.at!)) databases.push({ ...auxiliary, target });
     else skipped.push(describeMissingBackup(auxiliary.name));
   }
   const { reports, undo } = await restoreCluster(context, databases, request);
@@ -163,6 +163,12 @@ export async function restoreRunningSite(
   if (undo === undefined) return report;
   const text = `${report.text.trimEnd()}\nThe previous state was saved. To return to it, run: ${undo}`;
   return { ...report, text, json: { ...report.json, undo } };
+}
+
+/** Parses `--at`, including the suffixes that select among the candidates for an ambiguous time. */
+function parseTarget(text: string | undefined): RecoveryTarget {
+  const [time, ...choices] = text?.split(/@(?=\w*:\w)/) ?? [];
+  return time === undefined ? {} : { at: parseTimeArgument("--at", time), choices };
 }
 
 function describeMissingBackup(name: string): NamedReport {

@@ -30,6 +30,7 @@ interface WantedSite {
 
 /**
  * Selects the cluster that started after all other clusters with this database had stopped.
+ * @param manifests in the order of their creation, which also orders the clusters
  * @param database file name of the database
  * @throws MarmotError (refused) if there is no such cluster
  */
@@ -51,7 +52,6 @@ export async function latestBackup(
   }
   const ambiguous = (reason: string) =>
     new MarmotError(`Cannot select a backup in ${store.description}: ${reason}. ${ADVICE}`, EXIT.refused);
-  backups.sort((a, b) => a.start - b.start);
   for (const { target } of site === undefined ? [] : await findUnfinished(store, backups, site, signal)) {
     site!.runtime.log.warn(UNFINISHED_WARNING, { cluster: target.cluster });
     backups.pop();

@@ -9,14 +9,21 @@ import {
   computePosition,
   isAtOrAfter,
   isAtOrBefore,
+  labelEntry,
+  MAX_SKEW_MS,
   type Positions,
   type Segment,
+  sumSequences,
 } from "../archive/segment.ts";
 import { retry, type RetryPolicy } from "../../../core/retry.ts";
 import { systemClock } from "../../../runtime/system_runtime.ts";
+import { type Cut, findCuts, Timeline } from "./timeline.ts";
 
 /** The maximum number of attempts when segments are merged between listing and reading them. */
 const MAX_ATTEMPTS = 10;
+const MAX_LISTED_CANDIDATES = 20;
+/** A clock that goes back further before the target is wrong, even if the oldest snapshot has such a date too. */
+const MAX_CORRECTION_MS = 365 * 24 * 3_600_000;
 
 /** Selects a recovery point. Defaults to the latest. */
 export interface RecoveryTarget {
@@ -24,6 +31,8 @@ export interface RecoveryTarget {
   readonly id?: string | undefined;
   /** The target time, in milliseconds since the epoch. */
   readonly at?: number | undefined;
+  /** For each database in which `at` is ambiguous, the selected candidate as `CLUSTER:POSITION` or `CLUSTER:SNAPSHOT`. */
+  readonly choices?: readonly string[] | undefined;
   /** A cluster ID or a prefix of one. */
   readonly cluster?: string | undefined;
   /** The IDs of damaged snapshots to pass over. */
@@ -69,7 +78,7 @@ export class ArchiveGapError extends MarmotError {
  */
 export async function findRecoveryPoint(
   store: Store,
-  { id, at = Infinity, cluster, without = [] }: RecoveryTarget,
+  { id, at = Infinity, choices = [], cluster, without = [] }: RecoveryTarget,
   signal: AbortSignal,
 ): Promise<RecoveryPoint> {
   const { manifests: readable, unreadable } = await readManifests(store, signal);
@@ -82,7 +91,8 @@ export async function findRecoveryPoint(
     if (found !== undefined) return snapshotOnly(found, false);
     throw restoreError(`snapshot ${id} does not exist. Run \`marmot snapshots\` to list the snapshots`);
   }
-  const before = manifests.filter(({ time }) => Date.parse(time) <= at);
+  const latest = Math.max(at, Date.now()) + MAX_SKEW_MS;
+  const before = manifests.filter(({ time }) => Date.parse(time) <= at || Date.parse(time) > latest);
   const newest = before.at(-1);
   if (newest === undefined) {
     const first = manifests[0];
@@ -100,13 +110,22 @@ export async function findRecoveryPoint(
       `it contains snapshots of ${size} clusters. Select one with --cluster-id: ${formatClusters(before)}`,
     );
   }
-  if (newest.cluster === null) return snapshotOnly(newest);
-  const clusterManifests = manifests.filter(({ cluster }) => cluster === newest.cluster);
-  const archive = new Archive(store, newest.cluster, signal);
+  const owner = newest.cluster ?? newest.database;
+  const clusterManifests = manifests.filter(({ cluster, database }) => (cluster ?? database) === owner);
+  const archive = new Archive(store, owner, signal);
+  const prefix = `${newest.cluster?.slice(0, SHORT_ID_LENGTH) ?? ""}:`;
+  const choice = choices.findLast((choice) => choice.startsWith(prefix))?.slice(prefix.length);
   return await retryIfMerged(async () => {
-    const chains = await archive.listChains();
-    const found = await new RecoveryPointSearch(archive, chains, clusterManifests).find(at);
-    if ("snapshot" in found) return found.isLast ? { ...found, until: await findCompleteUntil(found, archive) } : found;
+    const chains = newest.cluster === null ? [] : await archive.listChains();
+    const found = await new RecoveryPointSearch(archive, chains, clusterManifests).find(at, latest, choice);
+    if (Array.isArray(found)) {
+      throw restoreError(describeCandidates(found, [formatTime(at), ...choices, prefix].join("@")));
+    }
+    if ("snapshot" in found) {
+      return found.isLast && newest.cluster !== null
+        ? { ...found, until: await findCompleteUntil(found, archive) }
+        : found;
+    }
     const { message } = restoreError(
       `the changes between ${found.after} and ${found.before} are missing. Specify another time with --at; ` +
         "`marmot restore --list` shows the available times",
@@ -116,6 +135,20 @@ export async function findRecoveryPoint(
     if (error instanceof SegmentDamagedError) throw restoreError(`${error.message}. Specify an earlier time with --at`);
     throw error;
   });
+}
+
+function describeCandidates(points: readonly RecoveryPoint[], prefix: string): string {
+  if (points.length === 0) return "there is no snapshot before that time";
+  const listed = points.filter((point, index) => index < MAX_LISTED_CANDIDATES - 1 || point === points.at(-1));
+  const lines = listed.map(({ snapshot, messages, time }) =>
+    `  --at ${prefix}${messages === undefined ? snapshot.id : sum(messages.to)}  (the state dated ${time})\n`
+  );
+  return "that time is ambiguous, because a clock was wrong while the backup was written. The candidates are, " +
+    `oldest first:\n${lines.join("")}Repeat the command with one of them. To inspect it first, restore it with --to`;
+}
+
+function sum(sequences: readonly number[]): number {
+  return sequences.reduce((total, sequence) => total + sequence, 0);
 }
 
 /** Lists the clusters, each in the form "3fa94c21 (my.db, latest snapshot 2026-01-31T12:00:05.000Z)". */
@@ -147,10 +180,9 @@ export function finalSequences({ snapshot, messages }: RecoveryPoint): readonly 
 export async function readSiteMarks({ snapshot, messages }: RecoveryPoint, count: number): Promise<SiteMark[]> {
   if (messages === undefined) return snapshot.mark === undefined ? [] : [snapshot.mark];
   const { archive, until, to } = messages;
-  const end = to.reduce((sum, sequence) => sum + sequence, 0);
   return await retryIfMerged(async () => {
     const chain = (await archive.listChains()).findLast(([head]) => head!.since <= until) ?? [];
-    const names = chain.filter(({ first }) => first < end).slice(-count);
+    const names = chain.filter(({ first }) => first < sum(to)).slice(-count);
     const marks = names.length < count ? [snapshot.mark] : [];
     for (const name of names) {
       // The replay reports a damaged segment if it needs it.
@@ -159,12 +191,6 @@ export async function readSiteMarks({ snapshot, messages }: RecoveryPoint, count
     }
     return marks.filter((mark) => mark !== undefined);
   });
-}
-
-/** The positions of a chain at a given time, and the timestamp of the last message up to that time. */
-interface Cut {
-  readonly positions: Positions;
-  readonly time: number;
 }
 
 interface Gap {
@@ -179,25 +205,56 @@ class RecoveryPointSearch {
     private readonly manifests: readonly Manifest[],
   ) {}
 
-  async find(at: number): Promise<RecoveryPoint | Gap> {
-    const newest = this.manifests.findLast(({ time }) => Date.parse(time) <= at)!;
+  /** Returns the candidates if the time is ambiguous. See `TimeQuery` for `latest`. */
+  async find(at: number, latest: number, choice?: string): Promise<RecoveryPoint | Gap | RecoveryPoint[]> {
+    const { archive, chains, manifests } = this;
+    if (at === Infinity) return await this.resolve(at, chains.at(-1) && await this.readEnd(chains.at(-1)!), manifests);
+    const named = manifests.find(({ id }) => id === choice);
+    if (named !== undefined) return snapshotOnly(named, false);
+    const start = Date.parse(manifests[0]!.time);
+    const query = { at, latest, earliest: Math.max(start <= at ? start : 0, at - MAX_CORRECTION_MS) };
+    const timeline = new Timeline<number>(query);
+    for (const [index, { time }] of manifests.entries()) timeline.add(index + 1, Date.parse(time));
+    const { certain: count = 0, possible: counts } = timeline.findCandidates();
+    const [earlier, doubtful] = [manifests.slice(0, count), manifests.slice(count, counts.at(-1) ?? count)];
+    const limit = sum(manifests[count + doubtful.length]?.positions ?? [Infinity]);
+    const { certain, possible } = await findCuts(archive, chains, query, { limit, chosen: Number(choice || NaN) });
+    // A snapshot after the target may have a later schema, so a doubtful one serves only the messages that follow it.
+    const listBases = (cut?: Cut) =>
+      earlier.concat(doubtful.filter(({ whole }) => cut && whole && sum(whole) < sumSequences(cut.positions)));
+    const points: RecoveryPoint[] = [];
+    for (const cut of [certain ?? [], possible].flat()) {
+      const base = await this.findBaseSnapshot(cut.chain, cut, listBases(cut));
+      if (base !== undefined) points.push(this.withReplay(base, cut));
+    }
+    if (points.length === 1 && String(sum(finalSequences(points[0]!))) === choice) return points[0]!;
+    // A snapshot beyond the last cut is a candidate too, if the archive ends there or its date fits there.
+    const last = points.length === 0 ? undefined : possible.at(-1) ?? certain;
+    const fits = (cut: Cut, time: number) => isEnd(cut) || (cut.time < time && time <= at);
+    const unplaced = doubtful.filter(({ positions, time }) =>
+      last === undefined || (!isAtOrAfter(last.positions, positions) && fits(last, Date.parse(time)))
+    );
+    if (possible.length + unplaced.length === 0 && listBases(certain).length > 0) {
+      return await this.resolve(at, certain, listBases(certain));
+    }
+    const alone = [...points.length === 0 ? earlier.slice(-1) : [], ...unplaced];
+    return [...points, ...alone.map((snapshot) => snapshotOnly(snapshot, false))];
+  }
+
+  /** @param bases the snapshots that precede the target */
+  private async resolve(at: number, cut: Cut | undefined, bases: readonly Manifest[]): Promise<RecoveryPoint | Gap> {
+    const [newest, chain] = [bases.at(-1)!, cut?.chain];
     // There is no archive, for example because no node was ever started with this store.
     if (this.chains.length === 0) return snapshotOnly(newest);
-    const chain = this.chains.findLast(([head]) => head!.since <= at);
-    const cut = chain && await this.findCut(chain, at);
-    if (cut === undefined || !isAtOrAfter(cut.positions, newest.positions)) {
-      const corrected = await this.afterClockCorrection(newest, at);
-      if (corrected !== undefined) return corrected;
-    }
-    const base = cut && await this.findBaseSnapshot(chain, cut, at);
-    const replayed = base && this.withReplay(base, cut!, at);
-    if (cut !== undefined && at <= chain!.at(-1)!.until) {
-      return replayed ??
-        { after: newest.time, before: formatTime(await this.findEarliestTime(chain!) ?? chain!.at(-1)!.until) };
+    const base = cut && await this.findBaseSnapshot(cut.chain, cut, bases);
+    if (cut !== undefined && (!isEnd(cut) || at <= cut.time)) {
+      if (base !== undefined) return this.withReplay(base, cut);
+      return { after: newest.time, before: formatTime(await this.findEarliestTime(chain!) ?? chain!.at(-1)!.until) };
     }
     // The target is after the last message. A snapshot may be more recent, or a later snapshot may reveal a gap.
-    const found = await this.findLatest(at, newest);
-    const next = this.findGapEnd(at, finalSequences(found));
+    const passed = this.chains.slice(0, this.chains.indexOf(chain!) + 1);
+    const found = await this.findLatest(passed, bases);
+    const next = this.findGapEnd(at, finalSequences(found), this.chains[passed.length]);
     // The time at which a gap starts can be restored, and so can the idle time before the streams were reinitialized.
     if (next !== undefined && (Date.parse(found.time) === at || at <= await this.findIdleEnd(finalSequences(found)))) {
       return { ...found, isLast: false, until: undefined };
@@ -209,42 +266,19 @@ class RecoveryPointSearch {
   }
 
   /**
-   * Archive times never decrease, so they stay in the future after a fast clock is corrected. Starting from a snapshot
-   * taken after the correction, this selects changes by the broker's original timestamps instead.
-   */
-  private async afterClockCorrection(snapshot: Manifest, at: number): Promise<RecoveryPoint | undefined> {
-    const chain = this.chains.at(-1)!;
-    const { until } = chain.at(-1)!;
-    const start = until > at ? await this.archive.findStartIndex(chain, snapshot.positions) : -1;
-    if (start < 0 || snapshot.whole === undefined) return undefined;
-    const positions = snapshot.positions.map((sequence) => ({ sequence, digest: null }));
-    let time = 0;
-    const result = () =>
-      isAtOrAfter(positions, snapshot.whole!) ? this.withReplay(snapshot, { positions, time }, until) : undefined;
-    for (const name of chain.slice(start)) {
-      for (const { shard, message } of (await this.archive.read(name)).entries) {
-        if (message.sequence <= positions[shard]!.sequence) continue;
-        if (message.time > at) return result();
-        positions[shard]!.sequence = message.sequence;
-        time = Math.max(time, message.time);
-      }
-    }
-    const point = result();
-    return point && { ...point, isLast: true };
-  }
-
-  /**
-   * Returns the latest restorable state up to `at`. Chains that no snapshot connects to are skipped, because an earlier
+   * Returns the latest restorable state of the chains. Those that no snapshot connects to are skipped, because an earlier
    * chain may still extend beyond the newest snapshot.
    */
-  private async findLatest(at: number, newest: Manifest): Promise<RecoveryPoint> {
-    for (const chain of this.chains.filter(([head]) => head!.since <= at).toReversed()) {
-      const until = Math.min(at, chain.at(-1)!.until);
-      const cut = await this.findCut(chain, until);
-      const base = await this.findBaseSnapshot(chain, cut, at);
-      if (base === undefined) continue;
-      if (isAtOrAfter(cut.positions, newest.positions)) return this.withReplay(base, cut, until);
-      break;
+  private async findLatest(chains: readonly SegmentChain[], bases: readonly Manifest[]): Promise<RecoveryPoint> {
+    const newest = bases.at(-1)!;
+    for (const chain of chains.toReversed()) {
+      if (chain.at(-1)!.last < sum(newest.positions)) continue;
+      const cut = await this.readEnd(chain);
+      const base = await this.findBaseSnapshot(chain, cut, bases);
+      // A chain that is listed too early has a wrong date, or was abandoned when the cluster's disks were rolled back.
+      const { last } = chains.at(-1)!.at(-1)!;
+      const isAbandoned = last < chain.at(-1)!.last && (base !== newest || chain[0]!.first <= last);
+      if (base && !isAbandoned && isAtOrAfter(cut.positions, newest.positions)) return this.withReplay(base, cut);
     }
     return snapshotOnly(newest);
   }
@@ -261,56 +295,47 @@ class RecoveryPointSearch {
     const { from: start, entries } = await this.archive.read(chain[index]!);
     const sequences = start.map(({ sequence }) => sequence);
     const isReached = () => base.whole!.every((sequence, shard) => sequences[shard]! >= sequence);
-    let { since: time } = chain[index]!;
+    let time = chain[index]!.since > Date.now() + MAX_SKEW_MS ? 0 : chain[index]!.since;
     for (const entry of entries) {
       if (isReached()) break;
       sequences[entry.shard] = entry.message.sequence;
-      time = entry.time;
+      time = labelEntry(entry, Date.now());
     }
     return Math.max(time, Date.parse(base.time));
   }
 
-  private withReplay(snapshot: Manifest, { positions, time }: Cut, until: number): RecoveryPoint {
+  private withReplay(snapshot: Manifest, { positions, time, until }: Cut): RecoveryPoint {
     const to = positions.map(({ sequence }) => sequence);
+    const takenAt = Date.parse(snapshot.time);
+    const isMisdated = takenAt > time + MAX_SKEW_MS && sum(to) > sum(snapshot.whole!);
     return {
       isLast: false,
       snapshot,
-      time: formatTime(Math.max(time, Date.parse(snapshot.time))),
+      time: formatTime(isMisdated ? time : Math.max(time, takenAt)),
       messages: { archive: this.archive, until, to },
     };
   }
 
-  private async findCut(chain: SegmentChain, at: number): Promise<Cut> {
-    const name = chain.findLast(({ since }) => since <= at)!;
-    const { from, entries } = await this.archive.read(name);
-    const positions = [...from];
-    let time = name.since;
-    for (const entry of entries) {
-      if (entry.time > at) break;
-      positions[entry.shard] = computePosition(entry.message);
-      time = entry.time;
-    }
-    return { positions, time };
+  async readEnd(chain: SegmentChain): Promise<Cut> {
+    const { to, entries } = await this.archive.read(chain.at(-1)!);
+    const [last, { until }] = [entries.at(-1), chain.at(-1)!];
+    return { chain, positions: to, time: last === undefined ? until : labelEntry(last, Date.now()), until };
   }
 
-  /**
-   * Returns the newest snapshot from which the chain reaches the cut. Snapshots after `at` are excluded, because they
-   * may have a later schema.
-   */
+  /** Returns the newest of the snapshots from which the chain reaches the cut. */
   private async findBaseSnapshot(
     chain: SegmentChain,
     cut: Cut,
-    at: number,
+    bases: readonly Manifest[],
   ): Promise<Manifest | undefined> {
     try {
       const { from } = await this.archive.read(chain[0]!);
-      return this.manifests.findLast(({ positions, whole, time }) =>
-        Date.parse(time) <= at && whole !== undefined && isAtOrBefore(from, positions) &&
-        isAtOrAfter(cut.positions, whole)
+      return bases.findLast(({ positions, whole }) =>
+        whole !== undefined && isAtOrBefore(from, positions) && isAtOrAfter(cut.positions, whole)
       );
     } catch (error) {
       // A later snapshot does not need the damaged segment.
-      const later = isDamaged(error) && chain.length > 1 && await this.findBaseSnapshot(chain.slice(1), cut, at);
+      const later = isDamaged(error) && chain.length > 1 && await this.findBaseSnapshot(chain.slice(1), cut, bases);
       if (!later) throw error;
       return later;
     }
@@ -324,12 +349,15 @@ class RecoveryPointSearch {
   }
 
   /** Returns the time of the first snapshot or chain after `at` that indicates missing changes, if there is one. */
-  private findGapEnd(at: number, reached: readonly number[]): string | undefined {
+  private findGapEnd(at: number, reached: readonly number[], chain: SegmentChain | undefined): string | undefined {
     const isNew = ({ positions }: Manifest) => positions.some((sequence, shard) => sequence > (reached[shard] ?? 0));
     const snapshot = this.manifests.find((manifest) => Date.parse(manifest.time) > at && isNew(manifest))?.time;
-    const chain = this.chains.find(([head]) => head!.since > at);
     return snapshot ?? (chain === undefined ? undefined : formatTime(chain[0]!.since));
   }
+}
+
+function isEnd({ chain, positions }: Cut): boolean {
+  return sumSequences(positions) === chain.at(-1)!.last;
 }
 
 /** Retries `read` if a concurrent merge removes a segment that it needs. */
@@ -422,12 +450,13 @@ export async function listRecoveryRanges(store: Store, signal: AbortSignal): Pro
         return undefined;
       };
       const startTimes = await Promise.all(chains.map((chain) => search.findEarliestTime(chain).catch(unlessDamaged)));
-      const idleEnds = await Promise.all(chains.map(async (chain, index) => {
+      const endTimes = await Promise.all(chains.map(async (chain, index) => {
         if (startTimes[index] === undefined) return 0;
-        return await search.findIdleEnd((await archive.read(chain.at(-1)!)).to.map(({ sequence }) => sequence));
+        const { positions, time } = await search.readEnd(chain);
+        return Math.max(time, await search.findIdleEnd(positions.map(({ sequence }) => sequence)));
       }));
-      return chains.flatMap((chain, index): RecoveryRange[] => {
-        const [from, to] = [startTimes[index], Math.max(chain.at(-1)!.until, idleEnds[index]!)];
+      return startTimes.flatMap((from, index): RecoveryRange[] => {
+        const to = endTimes[index]!;
         return from === undefined ? [] : [{ from: formatTime(Math.min(from, to)), to: formatTime(to), cluster }];
       });
     });

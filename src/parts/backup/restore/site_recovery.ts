@@ -128,7 +128,7 @@ function chooseAuxiliaryTarget(
     at = Math.max(...[snapshot, ...first].map(({ time }) => Date.parse(time)));
   }
   const base = manifests.findLast(({ time }) => Date.parse(time) <= (at ?? Infinity));
-  return base && { at, cluster: base.cluster ?? undefined };
+  return base && { at, choices: target.choices, cluster: base.cluster ?? undefined };
 }
 
 async function align(

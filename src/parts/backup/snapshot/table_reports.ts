@@ -76,7 +76,8 @@ export class TableReports {
     for (const [node, names] of await this.listByNode()) {
       const earliest = Date.parse(snapshot.startedAt ?? snapshot.time) -
         (node === snapshot.node ? 0 : RETIRED_AFTER_MS);
-      const current = names.findLastIndex(({ time }) => time <= at);
+      // A report with a wrong, old date must not hide those before it.
+      const current = names.findLastIndex(({ time }) => earliest <= time && time <= at);
       // Later reports count too if their changes may have happened before `at`.
       for (const name of names.slice(Math.max(0, current))) {
         if (name.since > at || name.time < earliest) continue;
