@@ -11,9 +11,11 @@ import type { TortureResult } from "../tests/harness/torture/run.ts";
 export const TESTING_PAGE = fileURLToPath(new URL("../docs/internals/testing.md", import.meta.url));
 const BLOCK = /<!-- results -->\n.*?<!-- end -->/s;
 
-type TortureRun = Pick<TortureResult, "seed" | "seconds" | "nodes" | "commits" | "faults" | "lost" | "violations"> & {
-  readonly commit: string;
-};
+type TortureRun =
+  & Pick<TortureResult, "seed" | "seconds" | "nodes" | "commits" | "faults" | "keys" | "lost" | "violations">
+  & {
+    readonly commit: string;
+  };
 
 /** The saved run of each kind, if there is one. */
 export interface SavedRuns {
@@ -32,7 +34,7 @@ export function readSavedRuns(): SavedRuns {
 
 /**
  * Returns the page with its results block rendered from `runs`.
- * @throws Error if the page has no results block, or the runs are from different commits.
+ * @throws Error if the page has no results block, the runs are from different commits, or one compared no rows.
  */
 export function renderResults(page: string, runs: SavedRuns): string {
   if (!BLOCK.test(page)) throw new Error("Cannot generate the results table: the page has no <!-- results --> block.");
@@ -70,7 +72,8 @@ function mutationRow({ total, firstSeed, detectedBy }: MutationRun): string[] {
   ];
 }
 
-function tortureRow({ seed, seconds, nodes, commits, faults, lost, violations }: TortureRun): string[] {
+function tortureRow({ seed, seconds, nodes, commits, faults, keys, lost, violations }: TortureRun): string[] {
+  if (!keys) throw new Error("Cannot report a torture run that compared no rows. Repeat it on an idle machine.");
   // The fault counters also record copies taken for a later rollback, and faults that the machine did not support.
   const injected = Object.entries(faults).filter(([kind]) => kind !== "copy taken" && !kind.endsWith("skipped"));
   const faultCount = injected.reduce((sum, [, times]) => sum + times, 0);

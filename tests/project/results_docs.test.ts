@@ -14,6 +14,7 @@ const torture = {
   nodes: ["a (deno)", "b (bun)", "c (deno)"],
   commits: 40_000,
   faults: { partition: 2, "broker killed": 1, "copy taken": 4, "disk full: skipped": 1 },
+  keys: 900,
   lost: 6,
   violations: ["rows were lost"],
 };
@@ -44,6 +45,10 @@ test("the results table reports the commit and all failures", () => {
 
 test("claims no results without a saved run", () => {
   assert.match(renderResults(PAGE, {}), /No run has been recorded/);
+});
+
+test("rejects a torture run that compared no rows", () => {
+  assert.throws(() => renderResults(PAGE, { torture: { ...torture, keys: 0, lost: 0 } }), /compared no rows/);
 });
 
 test("rejects runs from different commits", () => {
