@@ -16,4 +16,5 @@ test("a committed value survives unless another write or a migration changes tha
   assert.equal(code, 0, `${stdout}${stderr}`);
   assert.match(stdout, /contradictions \d.*files restored \d.*kills \d.*migrations repeated \d.*resync copies \d/);
   assert.match(stdout, /brokers restored \d.*republications \d/);
+  assert.match(stdout, /power cuts \d.*unsynced commits lost \d/);
 });

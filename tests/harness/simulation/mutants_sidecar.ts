@@ -79,4 +79,14 @@ export const SIDECAR: readonly Mutant[] = [
     ),
     features: ["conflict"],
   },
+  {
+    ...mutant(
+      "sidecar publishes before its sync",
+      "nothing leaves a node before it is durable there",
+      "replication/stream/publisher",
+      "message.awaitsSync = true;",
+      "",
+    ),
+    features: ["power"],
+  },
 ];

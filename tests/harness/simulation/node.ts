@@ -27,6 +27,8 @@ export class SimulatedNode implements ProcessHost {
   readonly application: Application;
   process: SimulatedProcess | undefined;
   id = "";
+  /** Syncs only take time here. These histories roll files back further than a power cut could. */
+  readonly disk = { beginSync: () => () => {} };
   readonly copies: SavedCopy[] = [];
   /** The stamps of the entries that must be accepted by the end of the history. */
   requiredStamps = new Set<string>();

@@ -26,6 +26,8 @@ const READ_INTERVAL_MS = 23;
 const READ_MS = 4;
 /** The share of reads that find the database locked. Each process has one of these. */
 const BUSY_READ_SHARES = [0, 0.01, 0.05];
+/** The time that a sync takes. Each process has one of these. */
+const SYNC_DELAYS_MS = [0, 1, 5, 100];
 
 /** A turn of the event loop with more statements than this is treated as an infinite loop. */
 const MAX_TURN_STATEMENTS = 200_000;
@@ -57,6 +59,8 @@ export interface ProcessHost {
   readonly isDuplicate?: boolean;
   /** Identifies the application's open write transaction. */
   readonly heldLock?: unknown;
+  /** Set if syncs take time. `beginSync` returns the function that completes one. */
+  readonly disk?: { beginSync(): () => void } | undefined;
   getInitialMergePolicy?(): MergePolicy | undefined;
   beforeRewind?(): void;
   keepCopy?(): string;
@@ -150,6 +154,7 @@ export class SimulatedProcess {
       random: { bytes: (length) => Uint8Array.from({ length }, () => node.world.random.below(256)) },
       log: this.log(),
       watch: () => this.watch(),
+      ...node.disk && { createCommitSync: () => ({ makeDurable: () => this.syncDisk() }) },
       wrapConnection: (db, job) => this.wrapJob(db, node.observeJob?.(job) ?? {}),
       openTransactions: () => ({
         reading: () => this.reader(),
@@ -242,6 +247,13 @@ export class SimulatedProcess {
 
   jump(ms: number): void {
     this.clockOffsetMs += ms;
+  }
+
+  private async syncDisk(): Promise<void> {
+    if (this.dead) return never();
+    const complete = this.options.node.disk!.beginSync();
+    await this.sleep(SYNC_DELAYS_MS[this.salt % SYNC_DELAYS_MS.length]!, new AbortController().signal);
+    complete();
   }
 
   private wrapJob(db: Database, job: JobHooks): Database {

@@ -4,6 +4,7 @@ import type { SidecarCluster } from "./cluster.ts";
 import { writeConflicts } from "./conflicts.ts";
 import type { Sidecar } from "./node.ts";
 import { hasSavedDisk, restoreDisk, saveDisk } from "./old_disks.ts";
+import { cutPower } from "./power.ts";
 import { contradict, deployRelease, upgrade } from "./releases.ts";
 import type { Feature } from "./scenario.ts";
 import { write } from "./writes.ts";
@@ -44,6 +45,7 @@ export async function performAction(cluster: SidecarCluster, random: Random, ste
   if (step === 1 && random.below(4) > 0) await random.pick([disconnect, stop])(node);
   else if (step === cluster.scenario.releaseStep) (cluster.has("contradict") ? contradict : deploy)(node, random, step);
   else if (cluster.has("conflict") && random.below(5) < 2) await random.pick(CONFLICTS)(node, random, step);
+  else if (cluster.has("power") && random.below(4) === 0) await cutPower(node, random, step);
   else if (feature === undefined || cluster.has(feature)) await action(node, random, step);
   else return;
   await cluster.run(pauseMs);

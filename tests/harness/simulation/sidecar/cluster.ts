@@ -17,6 +17,7 @@ import { Expected } from "./expected.ts";
 import { Ledger } from "./ledger.ts";
 import { Sidecar } from "./node.ts";
 import { decideIfAsked } from "./operator.ts";
+import { requireNoRepair } from "./power.ts";
 import { Release } from "./releases.ts";
 import type { Feature, SidecarScenario } from "./scenario.ts";
 import {
@@ -168,6 +169,8 @@ export class SidecarCluster implements Surroundings {
       if (differences.length === 0 && (isQuiet || !hasOrphan)) break;
       if (isQuiet) throw new Violation(differences.slice(0, MAX_LISTED_DIFFERENCES).join("\n"));
     }
+    if (this.has("power")) requireNoRepair(this);
+    for (const { disk } of nodes) disk?.flush();
     if (this.hasStarted) this.tell("all", "nodes are right");
     const contents = nodes[0]!.readContents();
     this.expected.beginRound(contents);

@@ -17,7 +17,7 @@ import { settled, type VirtualTime } from "../virtual_time.ts";
 import { performAction } from "./actions.ts";
 import { SplitCluster } from "./broker_disk.ts";
 import { SidecarCluster } from "./cluster.ts";
-import { drawScenario } from "./scenario.ts";
+import { addPowerCuts, drawScenario } from "./scenario.ts";
 
 export interface SidecarOptions extends Pick<HistoryOptions, "seed" | "steps" | "trace"> {
   /** The features to leave out. See scenario.ts. */
@@ -43,7 +43,7 @@ export async function runSidecarHistory(options: SidecarOptions): Promise<Histor
   const { seed, steps = Infinity, trace, without = [], keep } = options;
   const seeds = new Random(seed);
   const fork = () => new Random(seeds.below(2 ** 31));
-  const scenario = drawScenario(fork(), without, options.with);
+  const scenario = addPowerCuts(drawScenario(fork(), without, options.with), seed, without, options.with);
   const cluster = new SidecarCluster(fork(), scenario, createHistoryFolder(), trace);
   const { counters, time } = cluster;
   using _randomness = seedGlobalRandomness(seed);

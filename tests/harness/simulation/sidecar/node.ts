@@ -12,6 +12,7 @@ import { Violation } from "../violation.ts";
 import type { SidecarCluster } from "./cluster.ts";
 import type { Contents, ExpectedRow, Values } from "./expected.ts";
 import type { RestoredFile } from "./old_disks.ts";
+import { Disk } from "./power.ts";
 import { type Schema, selectSql } from "./schema.ts";
 
 const PROCESS_OPTIONS = {
@@ -24,6 +25,7 @@ const DONOR_POLL_MS = 500;
 
 export class Sidecar implements ProcessHost {
   app!: DatabaseSync;
+  readonly disk: Disk | undefined;
   isOffline = false;
   /** Set if the node has got back an older file in this round. */
   restored: RestoredFile | undefined;
@@ -34,6 +36,7 @@ export class Sidecar implements ProcessHost {
   private readonly stamps: Stamps = {};
 
   constructor(readonly world: SidecarCluster, readonly name: string, readonly path: string) {
+    if (world.has("power")) this.disk = new Disk(path);
     this.open();
   }
 

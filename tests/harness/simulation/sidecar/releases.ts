@@ -237,6 +237,7 @@ function runMissingReleases(node: Sidecar): void {
     const body = [HISTORY_SQL, ...statements, `INSERT INTO schema_migrations VALUES ('${name}')`].join(";");
     const sql = `PRAGMA foreign_keys = OFF; BEGIN IMMEDIATE; ${body}; COMMIT; PRAGMA foreign_keys = ON`;
     cluster.ledger.observe(node, () => app.exec(sql));
+    node.disk?.beginSync()();
     for (const column of runners.size > 0 ? fills.keys() : []) cluster.expected.filledTwice.add(column);
     runners.add(node);
     cluster.expected.allowUnfilled([...fills.keys()], node.name);

@@ -41,10 +41,14 @@ const FEATURE_SHARES = {
   broker: 0.15,
 };
 
-export type Feature = keyof typeof FEATURE_SHARES;
+export type Feature = keyof typeof FEATURE_SHARES | "power";
 export type SidecarScenario = ReturnType<typeof drawScenario>;
 
-export const FEATURES = Object.keys(FEATURE_SHARES) as Feature[];
+const DRAWN_FEATURES = Object.keys(FEATURE_SHARES) as (keyof typeof FEATURE_SHARES)[];
+export const FEATURES: readonly Feature[] = [...DRAWN_FEATURES, "power"];
+/** These cause no conflict, kept copy or resync, so that a power cut must not cause one either. */
+const HARMLESS_FEATURES: readonly Feature[] = ["table", "crash", "lossy", "interleave"];
+const POWER_SEED_INTERVAL = 8;
 const LOSSY = { lost: 0.02, answerLost: 0.02, doubled: 0.05, late: 0.02 };
 
 export function drawScenario(random: Random, without: readonly string[], required: readonly string[] = []) {
@@ -58,7 +62,7 @@ export function drawScenario(random: Random, without: readonly string[], require
     hasHistory: random.below(4) > 0,
     latency: random.pick([1, 1, 30]),
   };
-  const drawn = FEATURES.filter((name) =>
+  const drawn: Feature[] = DRAWN_FEATURES.filter((name) =>
     (random.next() < FEATURE_SHARES[name] || required.includes(name)) && !without.includes(name)
   );
   const excluded = required.includes("restore") ? "broker" : drawn.includes("broker") ? "restore" : undefined;
@@ -66,4 +70,17 @@ export function drawScenario(random: Random, without: readonly string[], require
   // Some conflicts need a third node.
   if (features.includes("conflict")) settings.nodes = random.pick([2, 3, 3]);
   return { ...settings, features, faults: features.includes("lossy") ? LOSSY : NO_FAULTS };
+}
+
+/** Gives some seeds the feature `power`: machines lose what they have not synced. */
+export function addPowerCuts(
+  scenario: SidecarScenario,
+  seed: number,
+  without: readonly string[],
+  required: readonly string[] = [],
+): SidecarScenario {
+  const isChosen = required.length > 0 ? required.includes("power") : (seed + 1) % POWER_SEED_INTERVAL === 0;
+  if (!isChosen || without.includes("power")) return scenario;
+  const others = scenario.features.filter((name) => HARMLESS_FEATURES.includes(name) || required.includes(name));
+  return { ...scenario, features: [...others, "power"] };
 }

@@ -90,7 +90,7 @@ class Write {
     if (deletedParent !== undefined) values[PARENT] = deletedParent;
     const literals = columns.map(({ id }) => valueSql(id, values[id]!));
     this.run(table, `INSERT INTO ${table}(${columns.map(({ name }) => name)}) VALUES (${literals.join(", ")})`);
-    this.expectRow(table, values as Values);
+    expectInsert(this.node, table, values as Values);
     if (deletedParent !== undefined) expectDeclaredAction(this.cluster.expected.rows.get(this.name)!);
   }
 
@@ -106,20 +106,7 @@ class Write {
     const text = this.schema[table]!.find(({ id }) => id === "text")!;
     const numbers = `WITH n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < ${BULK_ROWS})`;
     this.run(table, `${numbers} INSERT INTO ${table}(token, ${text.name}) SELECT '${this.name}-' || i, 'bulk' FROM n`);
-    for (let i = 1; i <= BULK_ROWS; i++) this.expectRow(table, { token: `${this.name}-${i}`, text: "bulk" });
-  }
-
-  /** The insert may count as earlier or later than the migrations that its node lacks. */
-  private expectRow(table: string, values: Values): void {
-    const { releases, expected } = this.cluster;
-    const row = new ExpectedRow(table, String(values.token), {}, this.node.name);
-    for (const { id, initial } of releases.at(-1)!.schema[table]!.filter(({ id }) => id !== "id")) {
-      const isKnown = this.schema[table]!.some((one) => one.id === id);
-      const filled = isKnown ? [] : releases.flatMap(({ fills }) => fills.get(id)?.(row.token) ?? []);
-      row.cells.set(id, { allowed: [values[id] ?? initial, ...filled], former: [] });
-    }
-    row.isUntraceable = table === "session" && !this.node.isCaptured(table);
-    expected.add(row);
+    for (let i = 1; i <= BULK_ROWS; i++) expectInsert(this.node, table, { token: `${this.name}-${i}`, text: "bulk" });
   }
 
   private update(table: string): void {
@@ -214,6 +201,19 @@ class Write {
   }
 }
 
+/** The insert may count as earlier or later than the migrations that its node lacks. */
+export function expectInsert(node: Sidecar, table: string, values: Values): void {
+  const { schema, world: { releases, expected } } = node;
+  const row = new ExpectedRow(table, String(values.token), {}, node.name);
+  for (const { id, initial } of releases.at(-1)!.schema[table]!.filter(({ id }) => id !== "id")) {
+    const isKnown = schema[table]!.some((one) => one.id === id);
+    const filled = isKnown ? [] : releases.flatMap(({ fills }) => fills.get(id)?.(row.token) ?? []);
+    row.cells.set(id, { allowed: [values[id] ?? initial, ...filled], former: [] });
+  }
+  row.isUntraceable = table === "session" && !node.isCaptured(table);
+  expected.add(row);
+}
+
 function expectDeclaredAction(child: ExpectedRow): void {
   child.isLateChild = true;
   if (child.table === "comment") child.deletion = { writer: "ON DELETE CASCADE", isUncaptured: false };
@@ -229,7 +229,7 @@ export function write(node: Sidecar, random: Random, name: string): void {
 }
 
 /** Commits a transaction, unless Marmot has a lock. */
-export function transact(node: Sidecar, work: () => void): void {
+export function transact(node: Sidecar, work: () => void, durability: "synced" | "unsynced" = "synced"): void {
   try {
     node.app.exec("BEGIN EXCLUSIVE");
   } catch (error) {
@@ -238,5 +238,6 @@ export function transact(node: Sidecar, work: () => void): void {
   }
   work();
   node.app.exec("COMMIT");
+  if (durability === "synced") node.disk?.beginSync()();
   node.alive?.fileChanged(false);
 }
