@@ -36,7 +36,7 @@ export const EVENTS = {
       "the database is an older copy: what the cluster changed since then comes back over its rows. That is right after a lost disk. It does not undo a mistake: for that, write the old rows again, on any node",
     level: "warn",
     message: "database was restored from an older copy; newer changes from the cluster will overwrite its rows. " +
-      "This is expected after a disk failure. To undo a mistake, write the old rows again on any node",
+      "This is expected after a power cut or a disk failure. To undo a mistake, write the old rows again on any node",
   },
 
   // Write lease
