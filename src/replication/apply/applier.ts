@@ -215,6 +215,7 @@ export class Applier {
       queues.values().some((deliveries) => deliveries.some(isRemote));
     const lockAttempts = isUrgent ? limits.lockAttempts : 1;
     const undoParked = this.parkedTables.createRollback();
+    const undoRequests = this.repairs.requests.createRollback();
     let tx: ApplyTransaction | AbortReason;
     try {
       tx = this.runTransaction(lockAttempts, (tx) => {
@@ -223,7 +224,7 @@ export class Applier {
       });
     } catch (error) {
       undoParked();
-      this.repairs.requests.load();
+      undoRequests();
       throw error;
     }
     if (typeof tx === "string") return { kind: tx };

@@ -68,7 +68,7 @@ export class RepairRequestStore {
     this.load();
   }
 
-  /** Reloads the open requests from the database. Call this after a rollback or a table rename. */
+  /** Reloads the open requests from the database. Call this after a table rename. */
   load(): void {
     this.remoteChanges.clear();
     const rows = this.db.prepare(`SELECT shard, origin, table_name, id, sequence FROM ${REPAIR_REQUESTS_TABLE}`).all();
@@ -79,6 +79,15 @@ export class RepairRequestStore {
       id: String(id),
       sequence: Number(sequence),
     }));
+  }
+
+  /** Returns a function that restores the open requests after a rollback, when the database may be unreadable. */
+  createRollback(): () => void {
+    const before = [...this.open];
+    return () => {
+      this.open = before;
+      this.remoteChanges.clear();
+    };
   }
 
   /** Returns the open requests on a shard. */

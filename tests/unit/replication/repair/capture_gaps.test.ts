@@ -1,6 +1,7 @@
 /** Tests that rows written while a table has no capture triggers are still replicated. */
 import assert from "node:assert/strict";
 import { test } from "node:test";
+import type { Database } from "../../../../src/core/database_interface.ts";
 import { readGaps } from "../../../../src/sqlite/metadata/capture_gaps.ts";
 import { type CorePair, corePair } from "../../../harness/core_pair.ts";
 
@@ -178,4 +179,32 @@ test("a table recreated empty on each node in turn needs no operator decision", 
   }
   await pair.converged("t");
   assert.deepEqual([a, b].flatMap(({ node }) => [...node.problems.active, ...readGaps(node.db)]), []);
+});
+
+test("a failed apply keeps no digest request, even if the database stays unreadable", async () => {
+  let disk: "working" | "fails at commit" | "failed" = "working";
+  const wrap = (db: Database): Database =>
+    Object.assign(Object.create(db), {
+      exec(sql: string) {
+        if (disk === "working" || sql !== "COMMIT") return db.exec(sql);
+        disk = "failed";
+        throw new Error("disk I/O error");
+      },
+      prepare(sql: string) {
+        if (disk === "failed") throw new Error("disk I/O error");
+        return db.prepare(sql);
+      },
+    });
+  await using pair = await corePair(SCHEMA, { wrap });
+  const { a, b } = pair;
+  a.run("INSERT INTO t VALUES (1, 'one')");
+  await pair.converged("t");
+  await rebuildAndRequestDigests(pair);
+  b.node.receive(0, Infinity);
+  disk = "fails at commit";
+  assert.throws(() => b.node.apply(0), /disk I\/O error/);
+  assert.deepEqual(b.node.applier["repairs"].requests.listForShard(0), []);
+  disk = "working";
+  await pair.converged("t");
+  assert.deepEqual(b.rows("SELECT * FROM t"), [[1, "unseen"]]);
 });
