@@ -282,12 +282,13 @@ soakOnly(test)("a cluster whose main files have different names can become a sit
   }
 });
 
-test("a node that joins another cluster sets its other databases aside", async () => {
+test("a node that joins another cluster sets its other databases and extra uploads aside", async () => {
   await using world = await createWorld();
   const { count, locate } = world;
   for (const name of ["a", "b"]) count(`${name}/queue.db`, CREATE + INSERT);
   const old = await world.start("b", ["queue.db"], { files: ["b/up"], streamPrefix: "old", subjectPrefix: "old" });
   await old.node.withWriteLease(() => (count("b/queue.db", INSERT), writeFileSync(locate("b/up/x"), "old")));
+  await old.node.withWriteLease(() => writeFileSync(locate("b/up/extra"), "old"));
   await old.node.stop();
   const a = await world.start("a", ["queue.db"], { files: ["a/up"] });
   await a.node.withWriteLease(() => writeFileSync(locate("a/up/x"), "new"));
@@ -302,6 +303,8 @@ test("a node that joins another cluster sets its other databases aside", async (
   const read = () => [count("b/queue.db"), readFileSync(locate("b/up/x"), "utf8")];
   assert.deepEqual(await b.node.withWriteLease(read), [1, "new"]);
   assert.equal(count("b/queue.db-marmot/previous-cluster-1/queue.db"), 3);
+  assert.deepEqual(readdirSync(locate("b/up")), ["x"]);
+  assert.match(readdirSync(locate("b/app.db-marmot/displaced-files"), { recursive: true }).join(), /up\/extra/);
 });
 
 test("commands, routes and backups cover the whole site", async () => {
@@ -369,6 +372,7 @@ test("uploads follow joins, rewinds and restores", async () => {
   await b.withWriteLease(() => (write("b/up/x", "2"), write("b/up/z", "2")));
   write("a/up/x", "late".repeat(2_000_000));
   rmSync(locate("a/up/y"));
+  write("a/up/unconfirmed", "late");
   await assert.rejects(slow.release(), OutcomeUnknownError);
   assert.equal(await a.withWriteLease(() => list("a").join().slice(0, 100)), "x=2,y=1,z=2");
 

@@ -231,10 +231,10 @@ export class FileCapture {
     lost: AbortSignal | undefined,
     change: () => boolean,
   ): Promise<void> {
-    const { tables, placed } = this.context;
+    const { tables, placed, held } = this.context;
     let hasChunksLeft = false;
     const hasChanged = await this.commit(() => {
-      if (lost?.aborted || tables.find(path)?.version !== previous?.version) return false;
+      if (lost?.aborted || held.has(path) || tables.find(path)?.version !== previous?.version) return false;
       // The change may have been reverted meanwhile.
       if (placed.find(path)?.version !== previous?.version || !change()) return false;
       hasChunksLeft = previous !== undefined && tables.deleteChunks(previous.version);

@@ -1,4 +1,5 @@
 /** Defines what the parts of the file sync share. See docs/internals/files.md. */
+import type { Problems } from "../../core/problems.ts";
 import type { Runtime } from "../../core/runtime_interface.ts";
 import type { NodeWriteLease } from "../../replication/lease/write_lease.ts";
 import type { FileTables } from "./sqlite/file_tables.ts";
@@ -17,6 +18,9 @@ export interface SyncContext extends Pick<Runtime, "clock" | "log" | "random"> {
   /** The write lease of the files' database. */
   readonly lease: NodeWriteLease;
   readonly locks: PathLocks;
+  /** The new files that must get no row yet. See leftovers.ts. */
+  readonly held: Set<string>;
+  readonly problems: Problems;
   readonly isReadOnly: boolean;
   /** Aborted when the file sync closes. */
   readonly signal: AbortSignal;

@@ -43,10 +43,8 @@ export async function captureDirectory(
   const known = findKnown(context, path, location);
   if ((stats && fingerprintOf(stats)) === known?.fingerprint) return true;
   if (known !== undefined && limit === "add") return false;
-  if (stats === undefined) {
-    if (limit !== "delete" || listEntries(context, path).length > 0) return false;
-    syncDirectory(location.parent);
-  }
+  if (stats === undefined && (limit !== "delete" || listEntries(context, path).length > 0)) return false;
+  syncDirectory(location.parent);
   const stored = stats && toRow(path, stats.mode & (PERMISSION_BITS | STICKY_BIT));
   await writeWhenFree(context, () => {
     lost?.throwIfAborted();

@@ -26,11 +26,13 @@ import { upgradeFormat } from "./format.ts";
 import { ImportRecords } from "./import_records.ts";
 import { IncomingFiles } from "./incoming.ts";
 import { recordCleanStop, recordStart } from "./last_run.ts";
-import { LocalChanges } from "./local_changes.ts";
+import { Leftovers } from "./leftovers.ts";
+import { isFileError, LocalChanges } from "./local_changes.ts";
 import { NewFiles } from "./new_files.ts";
 import { OutgoingFiles } from "./outgoing.ts";
 import { PathLocks } from "./path_locks.ts";
 import { Readiness, VOLUME_PROBLEM } from "./readiness.ts";
+import { setExtraFilesAside } from "./rejoin.ts";
 import { FileUndo } from "./undo.ts";
 import { FilesGate } from "./files_gate.ts";
 
@@ -44,6 +46,7 @@ const QUIET_MS = 500;
 const MAX_DELAY_MS = 30_000;
 const RETRY_INTERVAL_MS = 5_000;
 const ANNOUNCE_INTERVAL_MS = 500;
+const CHECKPOINT_INTERVAL_MS = 1_000;
 const SCAN_INTERVAL_MS = 600_000;
 /** A node that lacks blocks and has no broker starts without their files after this time. */
 const OFFLINE_START_MS = 10_000;
@@ -79,6 +82,7 @@ export class FileSync {
   private readonly incoming: IncomingFiles;
   private readonly outgoing: OutgoingFiles;
   private readonly undo: FileUndo;
+  private readonly leftovers: Leftovers;
   private readonly backlog: Backlog;
   private readonly imports: ImportRecords;
   private readonly upkeep: BlockUpkeep;
@@ -98,6 +102,8 @@ export class FileSync {
       displacedFolder: join(folder, DISPLACED_FOLDER),
       lease: node.writeLease,
       locks: new PathLocks(signal),
+      held: new Set<string>(),
+      problems: node.problems,
       signal,
     };
     this.unapplied = new Failures(this.warning("cannot write a replicated file"), "cannot be written");
@@ -106,14 +112,23 @@ export class FileSync {
       context,
       new Failures(this.warning("lacking blocks of a file"), "has no second copy on this node"),
     );
-    this.changes = new LocalChanges(context, events);
+    const changes = this.changes = new LocalChanges(context, events);
+    const leftovers = this.leftovers = new Leftovers(context, node.id, changes, folder);
     this.capture = new FileCapture(context, node.id);
-    this.incoming = new IncomingFiles(context, this.changes, this.unapplied);
+    this.incoming = new IncomingFiles(context, changes, leftovers, this.unapplied);
     this.readiness = new Readiness(context, this.incoming);
-    this.undo = new FileUndo(context, this.changes, this.incoming, this.uncaptured);
+    this.undo = new FileUndo(context, changes, this.incoming, leftovers, this.uncaptured);
     this.backlog = new Backlog(context, node.id, this.changes, this.incoming, this.uncaptured);
     this.imports = new ImportRecords(context, node.id, this.changes, this.uncaptured);
-    this.outgoing = new OutgoingFiles(context, this.changes, this.capture, this.incoming, this.undo, this.uncaptured);
+    this.outgoing = new OutgoingFiles(
+      context,
+      changes,
+      this.capture,
+      this.incoming,
+      this.undo,
+      leftovers,
+      this.uncaptured,
+    );
     this.newFiles = new NewFiles(context, this.changes, this.outgoing, events);
     events?.subscribe(() => this.wake());
     signal.addEventListener("abort", node.activity.subscribe(() => this.wake()), { once: true });
@@ -134,7 +149,12 @@ export class FileSync {
       await retryBroker(() => announce().then(() => upgradeFormat(this.context, broker)), clock, signal);
     }
     this.undo.revert(await changes.scanAtStartup(recordStart(folder)));
+    if (placed.isJoining) await setExtraFilesAside(this.context, changes);
+    this.leftovers.hold(changes.listPending());
     await this.imports.begin();
+    const saveCheckpoint = () => this.leftovers.saveCheckpoint(this.incoming.isApplied);
+    // A node must start on a full disk. The task below tries again, and reports the failure.
+    await saveCheckpoint().catch((error) => isFileError(error) || Promise.reject(error));
     backlog.recordFirstScan();
     this.reportBacklog();
     // A node that stops right away must not leave later ones waiting for nothing.
@@ -148,6 +168,8 @@ export class FileSync {
     this.startTasks([
       { ...onTick, name: "watch files", intervalMs: MOUNT_CHECK_INTERVAL_MS, run: () => this.watch() },
       { ...onTick, name: "announce files", throttleMs: ANNOUNCE_INTERVAL_MS, run: announce },
+      { ...onTick, name: "check unconfirmed files", run: () => this.leftovers.settle() },
+      { ...onTick, name: "record confirmed files", throttleMs: CHECKPOINT_INTERVAL_MS, run: saveCheckpoint },
     ]);
     const placing = this.applyChanges().then(() => this.incoming.applyAll([...changes.backlog.keys()]));
     await Promise.race([placing, blocks.stalled.promise.then(() => clock.sleep(OFFLINE_START_MS, signal))]);
@@ -188,6 +210,7 @@ export class FileSync {
 
   /** Call it before leased work begins. @param lost the signal that the work will pass to `captureChanges` */
   async prepareWork(lost: AbortSignal, bodyBytes = 0): Promise<void> {
+    await this.leftovers.settle();
     await this.undo.followRewinds();
     if (this.context.lease.running.size === 1) {
       this.changes.readEvents();
@@ -208,7 +231,7 @@ export class FileSync {
     } catch (error) {
       if (lost?.aborted) {
         await this.changes.update(true);
-        this.undo.revertPending();
+        this.undo.abandonWork(lost);
       }
       throw error;
     } finally {
@@ -234,7 +257,9 @@ export class FileSync {
     this.reportBacklog();
     const isClean = lease.running.size === lease.ending.size && !this.undo.hasRewound;
     await this.close();
-    if (isClean) recordCleanStop(this.options.folder);
+    if (!isClean) return;
+    this.leftovers.recordCleanStop();
+    recordCleanStop(this.options.folder);
   }
 
   /** Without `stop`, the next start takes this for a crash. */

@@ -24,12 +24,13 @@ export class ImportRecords {
 
   /** Call it after the first scan, before any file is captured or applied. */
   async begin(): Promise<void> {
-    const { changes, nodeId: node, context: { directories, tables, placed, random, isReadOnly, log } } = this;
+    const { changes, nodeId: node, context: { directories, tables, placed, held, random, isReadOnly, log } } = this;
     if (isReadOnly) return;
     this.running = tables.listImports().filter((one) => one.node === node && !one.hasEnded);
     for (const directory of directories.roots.keys()) {
       const isUnstored = (path: string) =>
-        rootOf(path) === directory && tables.find(path) === undefined && changes.stat(path)?.isFile();
+        rootOf(path) === directory && !held.has(path) && tables.find(path) === undefined &&
+        changes.stat(path)?.isFile();
       if (!changes.backlog.keys().some(isUnstored) || placed.listVersions(directory).size > 0) continue;
       if (tables.listVersions().keys().some((path) => rootOf(path) === directory)) {
         const paths = changes.backlog.keys().filter(isUnstored).toArray();

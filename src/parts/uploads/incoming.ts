@@ -5,7 +5,9 @@ import type { SyncContext } from "./context.ts";
 import { isDirectoryPath } from "./directories.ts";
 import { applyDirectory, orderPaths } from "./directory_rows.ts";
 import type { Failures } from "./failures.ts";
+import { LEFTOVER_REASON, type Leftovers } from "./leftovers.ts";
 import { isFileError, type LocalChanges } from "./local_changes.ts";
+import { setFilesAside } from "./set_aside.ts";
 
 /** A node that needs longer for the files of the latest rows lets the other nodes write. */
 const MAX_PASS_MS = 1_000;
@@ -26,6 +28,7 @@ export class IncomingFiles {
   constructor(
     private readonly context: SyncContext,
     private readonly changes: LocalChanges,
+    private readonly leftovers: Leftovers,
     readonly failures: Failures,
   ) {}
 
@@ -123,8 +126,9 @@ export class IncomingFiles {
     if (!directories.roots.has(path.split("/")[0]!)) return true;
     const hasRewound = lease.counters.rewinds !== this.appliedRewinds;
     if (hasRewound && placed.find(path)?.state === "added" && tables.find(path) === undefined) {
-      // A row of another database may have survived the rewind, and this is the only copy of its file.
+      // This is the only copy. If no leased work can have written it, it is published again.
       placed.forget(path);
+      await setFilesAside(this.context, this.leftovers.select([path]), LEFTOVER_REASON);
       this.changes.mark(path);
     }
     try {

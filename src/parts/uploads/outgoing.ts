@@ -14,6 +14,7 @@ import { captureDirectory, orderPaths } from "./directory_rows.ts";
 import type { Failures } from "./failures.ts";
 import type { IncomingFiles } from "./incoming.ts";
 import { isOthersLargeFile, LARGE_FILE_BYTES, type RunningRequest } from "./large_files.ts";
+import type { Leftovers } from "./leftovers.ts";
 import { BATCH_FILES, isFileError, type LocalChanges } from "./local_changes.ts";
 import type { FileUndo } from "./undo.ts";
 
@@ -46,6 +47,7 @@ export class OutgoingFiles {
     private readonly capture: FileCapture,
     private readonly incoming: IncomingFiles,
     private readonly undo: FileUndo,
+    private readonly leftovers: Leftovers,
     private readonly uncaptured: Failures,
   ) {}
 
@@ -162,8 +164,9 @@ export class OutgoingFiles {
     paths: readonly string[],
     lost: AbortSignal | undefined,
   ): Promise<{ changing: string[]; postponed: string[] }> {
-    const { changes, undo, context: { lease, signal } } = this;
+    const { changes, undo, context: { held, lease, signal } } = this;
     const pass: Pass = { lost, changing: [], failures: new Map() };
+    if (held.size > 0) await untilAborted(this.leftovers.settle(), lost ?? signal);
     const missing = new Set(paths.filter((path) => this.isDeleted(path)));
     let left = await this.captureAll(paths, "add", pass);
     if (left.length === 0) return { changing: pass.changing, postponed: [] };

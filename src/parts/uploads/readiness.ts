@@ -35,7 +35,12 @@ export class Readiness {
   }
 
   findObstacle(): Obstacle | undefined {
-    return this.isUnwritable ? UNWRITABLE : this.incoming.isLagging ? FETCHING : undefined;
+    // A new ticket would hide the one under which the held files were written.
+    return this.isUnwritable
+      ? UNWRITABLE
+      : this.incoming.isLagging || this.context.held.size > 0
+      ? FETCHING
+      : undefined;
   }
 
   /** An idle node checks its volumes only when the lease asks. */

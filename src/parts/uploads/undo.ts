@@ -3,11 +3,13 @@ import { createHash } from "node:crypto";
 import type { Stats } from "node:fs";
 import { dirname, join, posix } from "node:path";
 import { errorMessage } from "../../core/errors.ts";
+import { OutcomeUnknownError } from "../../core/write_lease_interface.ts";
 import { createDirectoryDurably, moveEntry } from "../../runtime/atomic_file.ts";
 import type { SyncContext } from "./context.ts";
 import { DIRECTORY_MODE, DISPLACED_PREFIX, ForeignEntryError } from "./directories.ts";
 import type { Failures } from "./failures.ts";
 import type { IncomingFiles } from "./incoming.ts";
+import type { Leftovers } from "./leftovers.ts";
 import { isFileError, type LocalChanges } from "./local_changes.ts";
 
 export class FileUndo {
@@ -23,6 +25,7 @@ export class FileUndo {
     private readonly context: SyncContext,
     private readonly changes: LocalChanges,
     private readonly incoming: IncomingFiles,
+    private readonly leftovers: Leftovers,
     private readonly uncaptured: Failures,
   ) {}
 
@@ -39,8 +42,17 @@ export class FileUndo {
     return this.context.lease.site.rewinds !== this.handledRewinds;
   }
 
-  /** Reverts all unpublished replacements and deletions. New paths stay, because their rows may have been accepted. */
-  revertPending(): void {
+  /** Takes back the changes of running work that has lost the lease. */
+  abandonWork({ reason }: AbortSignal): void {
+    const isRevoked = reason instanceof OutcomeUnknownError && ["revoked", "hold limit"].includes(reason.reason);
+    const paths = [...this.changes.recent.keys()].filter((path) => this.listAuthors(path).length > 0);
+    this.leftovers.hold(paths, isRevoked);
+    if (isRevoked && paths.length > 0) this.losses++;
+    this.revertPending();
+  }
+
+  /** Reverts all unpublished replacements and deletions. */
+  private revertPending(): void {
     const { changes, context: { placed } } = this;
     this.revert(changes.listPending().filter((path) => placed.find(path) !== undefined && !changes.isUnchanged(path)));
   }

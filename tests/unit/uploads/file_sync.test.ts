@@ -20,7 +20,7 @@ import type { RunningNode } from "../../../src/node/node.ts";
 import { openDirectoryEvents } from "../../../src/parts/uploads/directory_events.ts";
 import { readFileStatus } from "../../../src/parts/uploads/file_status.ts";
 import { systemClock as clock, systemRuntime } from "../../../src/runtime/system_runtime.ts";
-import { createFileTables } from "../../../src/parts/uploads/sqlite/file_tables.ts";
+import { createFileTables, FileTables } from "../../../src/parts/uploads/sqlite/file_tables.ts";
 import { describeLoss, Losers } from "../../../src/replication/apply/losers.ts";
 import { openDatabase } from "../../../src/sqlite/driver/connection.ts";
 import { SqlText } from "../../../src/wire/change.ts";
@@ -88,6 +88,14 @@ async function addSite(cluster: MemoryCluster, isWatched: boolean) {
     request: (action?: () => unknown, bodyBytes?: number): Promise<Record<string, string>> =>
       site.run(action, bodyBytes).then(() => readTree(at())),
     listDisplaced: () => Object.values(readTree(join(folder, "displaced-files"))).sort(),
+    /** Waits until the node has recorded that its turn left nothing unconfirmed. */
+    rest: () =>
+      until(() =>
+        JSON.parse(fs.readFileSync(join(folder, "files-checkpoint.json"), "utf8")).ticket ===
+          (node as RunningNode).writeLease.session.tickets.own
+      ),
+    /** Runs `action` under the lease, as if the node had crashed before it saw the changes. */
+    crashDuring: (action: () => unknown) => node.withWriteLease(() => site.mirror.close().then(action)),
     reports: (pattern: RegExp) => until(() => node.problems.active.some(({ reason }) => pattern.test(reason))),
   };
   await site.start();
@@ -296,11 +304,11 @@ testPair("a file that is written outside a request arrives, and is not published
 });
 
 for (const isClean of [true, false]) {
-  const rule = isClean ? "a clean stop, only new and newer files" : "a crash, only new paths";
+  const rule = isClean ? "a clean stop, only new and newer files" : "a crash without the lease, only new paths";
   testPair(`after ${rule} are published`, async (a, b) => {
     const paths = ["kept", "deleted", "edited", "older", "both", "gone"];
     await a.request(() => paths.forEach((path) => (a.write(path, "old"), fs.utimesSync(a.at(path), 20, 20))));
-    await (isClean ? a.mirror.stop(signal) : a.mirror.close());
+    await (isClean ? a.mirror.stop(signal) : a.rest().then(() => a.mirror.close()));
     fs.rmSync(a.at("deleted"));
     for (const path of ["edited", "older", "both", "gone", "new", ".marmot-partial-1"]) a.write(path, path);
     fs.utimesSync(a.at("older"), 10, 10);
@@ -325,7 +333,87 @@ testPair("the first request after a crash waits for the file of an interrupted o
   assert.deepEqual(await b.request(), { upload: "text" });
 });
 
-testPair("a request that loses the lease keeps only its new files", async (a, b) => {
+testPair("a returning holder sets its unconfirmed files aside if another node has taken the lease", async (a, b) => {
+  await a.crashDuring(() => a.write("1", "private"));
+  await b.run();
+  // A stop before the decision must not make the node forget the file.
+  const { writeLease, problems } = a.node as RunningNode;
+  const { catchUp } = writeLease;
+  writeLease.catchUp = () => Promise.resolve(false);
+  await a.start();
+  assert.notEqual(a.mirror.readiness.findObstacle(), undefined);
+  await a.mirror.stop(AbortSignal.timeout(1));
+  writeLease.catchUp = catchUp;
+  await a.start();
+  a.write("later", "text");
+  await a.mirror.flush(signal);
+  for (const site of [a, b]) assert.deepEqual(await site.request(), { later: "text" });
+  assert.deepEqual([a.listDisplaced(), a.mirror["context"].tables.listImports()], [["private"], []]);
+  assert.ok(problems.events.some(({ code }) => code === "uploads_set_aside"));
+});
+
+testPair("a returning holder publishes its unconfirmed files if no other node has taken the lease", async (a, b) => {
+  await b.run();
+  await a.crashDuring(() => a.write("1", "text"));
+  await a.start();
+  await a.mirror.flush(signal);
+  assert.deepEqual(await b.request(), { 1: "text" });
+});
+
+testPair("a returning holder continues its import after another node has taken the lease", async (a, b) => {
+  await a.mirror.stop(signal);
+  a.write("old", "text");
+  await a.start();
+  await a.mirror.close();
+  for (const { node } of [a, b]) await node.withWriteLease(() => {});
+  await a.start();
+  await a.mirror.flush(signal);
+  assert.deepEqual(await b.request(), { old: "text" });
+});
+
+for (const hasRecords of [true, false]) {
+  testPair(`a power cut that ${hasRecords ? "keeps" : "loses"} the records damages no published file`, async (a, b) => {
+    const large = randomBytes(100_000).toString("latin1");
+    const files = await a.request(() => ["empty", "short", "x/missing"].forEach((path) => a.write(path, large)));
+    await a.crashDuring(() => {
+      fs.truncateSync(a.at("empty"));
+      fs.truncateSync(a.at("short"), 4_096);
+      fs.rmSync(a.at("x"), { recursive: true });
+      using records = new DatabaseSync(join(a.folder, "placed-files.db"));
+      if (!hasRecords) records.exec("DELETE FROM placed");
+    });
+    await b.run();
+    await a.start();
+    await a.mirror.flush(signal);
+    for (const site of [a, b]) assert.deepEqual(await site.request(), files);
+  });
+}
+
+for (const wasImported of [true, false]) {
+  const outcome = wasImported ? "sets its extra files aside once" : "completes its import";
+  testPair(`a machine that rejoins after a takeover ${outcome}`, async (a, b) => {
+    await a.run(() => a.write("album/passport", "private"));
+    await a.mirror.close();
+    const previous = join(dirname(a.member.path), "previous-cluster-1/files.db");
+    fs.mkdirSync(dirname(previous));
+    a.member.app.prepare("VACUUM INTO ?").run(previous);
+    using tables = new FileTables(previous);
+    if (!wasImported) tables.putImport({ directory: "uploads", node: a.node.id, id: "1", hasEnded: false });
+    await b.run(() => fs.rmSync(b.at("album"), { recursive: true }));
+    await a.start("f".repeat(32));
+    await a.mirror.flush(signal);
+    if (!wasImported) return assert.deepEqual(await b.request(), { "album/passport": "private" });
+    assert.deepEqual([fs.readdirSync(a.at()), await b.request(), a.listDisplaced()], [[], {}, ["private"]]);
+    assert.deepEqual(b.mirror["context"].tables.listImports(), []);
+    await a.mirror.stop(signal);
+    a.write("added", "text");
+    await a.start("e".repeat(32));
+    await a.mirror.flush(signal);
+    assert.deepEqual(await b.request(), { added: "text" });
+  });
+}
+
+testPair("a request that loses the lease keeps only the new files that the next holder has seen", async (a, b) => {
   await a.request(() => ["deleted", "edited"].forEach((path) => a.write(path, "old")));
   const hold = await a.node.writeLease.acquire({ use: "request", holdLimitMs: 1 });
   await a.mirror.prepareWork(hold.lost);
@@ -333,10 +421,11 @@ testPair("a request that loses the lease keeps only its new files", async (a, b)
   for (const path of ["edited", "new"]) a.write(path, path);
   await a.mirror.flush(signal);
   await b.request();
+  a.write("late", "late");
   await assert.rejects(a.mirror.captureChanges(hold.lost), /too long/);
   await assert.rejects(hold.release());
   for (const site of [a, b]) assert.deepEqual(await site.request(), { deleted: "old", edited: "old", new: "new" });
-  assert.deepEqual(a.listDisplaced(), ["edited"]);
+  assert.deepEqual(a.listDisplaced(), ["edited", "late"]);
 });
 
 testPair("a rewind of another database undoes the deletions that followed its rows", async (a, b) => {
@@ -357,16 +446,21 @@ testPair("a rewind of another database undoes the deletions that followed its ro
   assert.deepEqual(await b.request(), { old: "photo", new: "photo" });
 });
 
-testPair("a new file whose row is rewound is published again", async (a, b) => {
-  const hold = await a.node.writeLease.acquire({ use: "request", holdLimitMs: 1 });
-  await b.request();
-  await until(() => a.node.status().lease?.rewinding === true);
-  a.write("new", "only copy");
-  await a.mirror.captureChanges();
-  await assert.rejects(hold.release());
-  await until(() => fs.existsSync(b.at("new")));
-  assert.equal(a.node.status().lease?.rewinds, 1);
-});
+for (const isOlder of [true, false]) {
+  const outcome = isOlder ? "published again if it is older than the turn" : "set aside";
+  testPair(`a new file whose row is rewound is ${outcome}`, async (a, b) => {
+    const hold = await a.node.writeLease.acquire({ use: "request", holdLimitMs: 1 });
+    await b.request();
+    await until(() => a.node.status().lease?.rewinding === true);
+    a.write("new", "only copy");
+    if (isOlder) fs.utimesSync(join(a.folder, "files-checkpoint.json"), 0, Date.now() / 1_000 + 60);
+    await a.mirror.captureChanges();
+    await assert.rejects(hold.release());
+    await until(() => isOlder ? fs.existsSync(b.at("new")) : !fs.existsSync(a.at("new")));
+    if (!isOlder) assert.deepEqual([await b.request(), a.listDisplaced()], [{}, ["only copy"]]);
+    assert.equal(a.node.status().lease?.rewinds, 1);
+  });
+}
 
 for (const isWatched of [true, false]) {
   testPair(
