@@ -46,7 +46,7 @@ function readTree(root: string) {
 async function addSite(cluster: MemoryCluster, isWatched: boolean) {
   const member = cluster.add("");
   createFileTables(member.path);
-  const node = await member.start({ exclude: [CHANGED_PATHS_TABLE] });
+  const node = await member.start({ exclude: [CHANGED_PATHS_TABLE], schema: "local" });
   const folder = `${member.path}.site`;
   const at = (path = "") => join(folder, "uploads", path);
   const site = {
