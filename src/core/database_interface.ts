@@ -9,7 +9,7 @@ export interface Statement {
   run(...params: DriverValue[]): number;
   get(...params: DriverValue[]): Row | undefined;
   all(...params: DriverValue[]): Row[];
-  /** Reads one row at a time to limit memory use. The statement is reset when iteration stops. */
+  /** Yields all rows of a SELECT or throws, one row at a time to limit memory use. Stopping resets the statement. */
   iterate(...params: DriverValue[]): Iterable<Row>;
 }
 
