@@ -289,9 +289,11 @@ Examples:
   marmot cluster grow app.db        scale up to three brokers; --brokers 5 survives the loss of two machines
   marmot cluster take-over app.db   run the only broker here after losing the first of two machines, or two of three;
                                     stop Marmot on this node first and restart it afterwards
+
+If the status reports that no node can supply a resync, take-over continues from this running node's copy.
 `,
     operand: "action",
-    force: "with take-over: confirm that the other brokers are permanently lost; may lose data",
+    force: "with take-over: confirm that the other brokers or newer copies are lost; may lose data",
     parse({ options: { brokers }, operand: action, force, ignore }) {
       if (action === "take-over") ignore("with take-over", ...BROKER_SETTINGS);
       if (brokers !== undefined && action !== "grow") {

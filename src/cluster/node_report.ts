@@ -3,6 +3,7 @@ import { findSiteFailure } from "../core/proxy_report.ts";
 import { VERSION } from "../core/version.ts";
 import { reportSchema, type SchemaReport } from "../schema/admin.ts";
 import { SchemaDigestCache } from "../sqlite/copy/content_digest.ts";
+import { readCursors } from "../sqlite/metadata/cursors.ts";
 import { readDroppedTables } from "../sqlite/metadata/schema_history.ts";
 import { formatNodeName, type NodePlace } from "../state/data_directory.ts";
 import { readMemberFile } from "../state/membership_file.ts";
@@ -32,6 +33,7 @@ export const ID_ORIGINS_FEATURE = "id-origins";
 export const IMAGES_FEATURE = "schema-images";
 /** The directory entry of such a node has `backup` exactly if the node has a store. */
 export const STORE_REPORT_FEATURE = "store-report";
+export const EXPIRY_FEATURE = "expiry";
 /** These names are checked before a feature is used in the whole cluster. */
 const FEATURES = [
   "keyless",
@@ -51,6 +53,7 @@ const FEATURES = [
   IMAGES_FEATURE,
   ID_ORIGINS_FEATURE,
   STORE_REPORT_FEATURE,
+  EXPIRY_FEATURE,
 ];
 /** Limits the size of a report. Changes to further tables stay parked on nodes that never had them. */
 const MAX_DROPPED_TABLES = 100;
@@ -81,6 +84,8 @@ export interface NodeReport {
   readonly cursors: readonly number[];
   /** The cursors including the postponed acknowledgements, which change no row. Absent if there are none. */
   readonly reached?: readonly number[] | undefined;
+  /** The cursors of a node that has the problem `no_donor`. */
+  readonly stranded?: readonly number[] | undefined;
   /** The version vector of each stopped shard, keyed by shard number. Older versions omit it. */
   readonly accepted?: Readonly<Record<string, VersionVector>> | undefined;
   /** The number of local changes that have not been replicated. */
@@ -110,7 +115,7 @@ export interface ReportSource {
   readonly site?: SiteLayout;
   readonly server?: (() => string | undefined) | undefined;
   readonly hasStore?: boolean;
-  status(): Pick<NodeStatus, "id" | "rows" | "parked"> & Partial<Pick<NodeStatus, "shards">>;
+  status(): Pick<NodeStatus, "id" | "rows" | "parked"> & Partial<Pick<NodeStatus, "shards" | "problems">>;
 }
 
 /** Returns true if two reports agree in everything that does not change while a node runs. */
@@ -135,6 +140,7 @@ export function buildReport(
         accepted: Object.fromEntries(
           shards.flatMap(({ stopped }, shard) => stopped === null ? [] : [[shard, readVersionVector(db, shard)]]),
         ),
+        ...current.problems?.some(({ code }) => code === "no_donor") && { stranded: readCursors(db) },
         schema: digest.read(db),
         agreed: reportSchema(db),
         dropped: readDroppedTables(db, MAX_DROPPED_TABLES),

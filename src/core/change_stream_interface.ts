@@ -90,6 +90,8 @@ export interface ChangeStream {
   read?(range: MessageRange): Promise<StreamMessage[]>;
   /** Returns one message, or undefined if it is not in the stream. Custom streams may omit this method. */
   fetch?(sequence: number): Promise<Uint8Array | undefined>;
-  /** Purges the stream and gives the next message this sequence, which must be higher than any used before. */
+  /** Purges the messages before this sequence, which the next message gets if it is higher than any used before. */
   beginAt?(sequence: number): Promise<void>;
+  /** Leaves the age limit to the nodes, which enforce it with `beginAt`, and returns it in milliseconds. */
+  disableBrokerExpiry?(): Promise<number>;
 }

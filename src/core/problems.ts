@@ -47,6 +47,8 @@ export type ProblemCode =
   | "single_broker"
   /** Another node has changes that the streams have lost. This node still replicates. */
   | "cluster_split"
+  /** The node needs a resync, and no running node can supply one. */
+  | "no_donor"
   /** A kept copy may have writes that the cluster lacks. The node replicates, but fails its check. */
   | "changes_set_aside"
   /** Snapshots or archived changes cannot be written to the store. */

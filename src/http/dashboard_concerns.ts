@@ -6,7 +6,7 @@ import { findSiteFailure } from "../core/proxy_report.ts";
 import type { ExaminedStatus } from "../doctor/examine.ts";
 import type { Finding, FindingKind } from "../doctor/findings.ts";
 import { describeSilence, formatProblem } from "../state/health_check.ts";
-import { describeMigration, isPausedForRewind } from "../state/status.ts";
+import { describeMigration, findPause } from "../state/status.ts";
 import type { Backup, Concern, Quorum, ShownNode } from "./page/state.ts";
 
 /** Changes that take longer to reach the broker or another node are reported. */
@@ -109,7 +109,7 @@ function checkSite({ report, nodes }: Facts): Concern[] {
 
 function checkConnection({ report }: Facts): Concern[] {
   const reasons = report.problems?.filter(({ subject, stands }) => subject === "broker" && stands) ?? [];
-  if ((report.connected || isPausedForRewind(report)) && reasons.length === 0) return [];
+  if ((report.connected || findPause(report)) && reasons.length === 0) return [];
   const pending = countPending(report);
   return [{
     id: "broker",

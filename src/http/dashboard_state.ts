@@ -11,7 +11,7 @@ import { readFreeBytes } from "../runtime/free_space.ts";
 import { sqliteProblem } from "../sqlite/driver/connection.ts";
 import { readBackupFile } from "../state/backup_file.ts";
 import { findDatabase } from "../state/data_directory.ts";
-import { combineLeases, isPausedForRewind, readStatusInProcess, type StatusReport } from "../state/status.ts";
+import { combineLeases, findPause, readStatusInProcess, type StatusReport } from "../state/status.ts";
 import type { ClusterCache } from "./cluster_cache.ts";
 import type { Facts } from "./dashboard_concerns.ts";
 import { decideVerdicts, describeNodes, findWeakestQuorum } from "./dashboard_verdicts.ts";
@@ -60,7 +60,7 @@ export function listNotReadyReasons(status: ReadinessStatus): string[] {
   const { running, connected, shards, parked, stops } = status;
   if (!running) return ["node is starting"];
   return [
-    ...connected ? [] : [isPausedForRewind(status) ? "node is rewinding" : "broker is unreachable"],
+    ...connected ? [] : [findPause(status) ? `node is ${findPause(status)}ing` : "broker is unreachable"],
     ...stops,
     ...shards.flatMap(({ stream, stopped }) => stopped === null ? [] : [`${stream}: ${stopped}`]),
     ...parked.map(({ table, reason }) => `${table}: ${reason}`),

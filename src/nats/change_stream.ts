@@ -12,11 +12,13 @@ import type {
   Subscription,
 } from "../core/change_stream_interface.ts";
 import { StreamGapError } from "../core/errors.ts";
+import { buildAgeUpdate, readMaxAgeMs } from "./age_retention.ts";
 import { hedgedRequest } from "./hedged_request.ts";
 import type { NatsLink } from "./connection.ts";
 import { JETSTREAM, jetStreamCode, wrapStreamError } from "./errors.ts";
 import { PublishBackpressure } from "./publish_backpressure.ts";
 import { PublishPacer } from "./publish_pacer.ts";
+import { isPaused } from "./stream_pause.ts";
 import { computeMaxMessageBytes } from "./stream_setup.ts";
 import { LocalSubscription } from "./local_subscription.ts";
 import { readMessages } from "./fetch_messages.ts";
@@ -96,7 +98,7 @@ export class JetStreamChangeStream implements ChangeStream {
       lastSequence: state.last_seq,
       bytes: state.bytes,
       maxBytes: config.max_bytes > 0 ? config.max_bytes : -1,
-      maxAgeMs: config.max_age > 0 ? config.max_age / 1e6 : Infinity,
+      maxAgeMs: readMaxAgeMs(config) || Infinity,
       time: ts === undefined ? undefined : Date.parse(ts),
       ...!hasMajority && { lacksMajority: true },
     };
@@ -161,6 +163,17 @@ export class JetStreamChangeStream implements ChangeStream {
   async beginAt(sequence: number): Promise<void> {
     const purge = () => this.manager.streams.purge(this.name, { seq: sequence });
     await this.#request(`reset the stream ${this.name}`, purge);
+  }
+
+  async disableBrokerExpiry(): Promise<number> {
+    const { config } = await this.#fetchInfo();
+    if (config.deny_purge) return Infinity;
+    const maxAgeMs = readMaxAgeMs(config);
+    if (config.max_age > 0 && !isPaused(config)) {
+      const update = () => this.manager.streams.update(this.name, { ...buildAgeUpdate(config, maxAgeMs), max_age: 0 });
+      await this.#request(`update the stream ${this.name}`, update);
+    }
+    return maxAgeMs || Infinity;
   }
 
   #fetchInfo(): Promise<StreamInfo> {

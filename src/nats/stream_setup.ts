@@ -7,7 +7,6 @@ import {
   type StreamConfig,
   type StreamInfo,
 } from "@nats-io/jetstream";
-import { nanos } from "@nats-io/transport-node";
 import {
   DEFAULT_REPLICAS,
   DEFAULT_RETENTION_AGE_MS,
@@ -20,10 +19,10 @@ import { EXIT, MarmotError } from "../core/errors.ts";
 import type { Log, LogFields } from "../core/runtime_interface.ts";
 import type { StreamsOptions } from "./options.ts";
 import { JETSTREAM, jetStreamCode, wrapJetStreamError } from "./errors.ts";
+import { buildAgeUpdate, MAX_AGE_KEY, readMaxAgeMs } from "./age_retention.ts";
 import { isLimitedByDisk } from "./disk_retention.ts";
 import { buildResumeUpdate } from "./stream_pause.ts";
 
-const NANOS_PER_SECOND = 1e9;
 const UNLIMITED = -1;
 const UPDATE_FLAG = "--update-streams";
 /**
@@ -133,7 +132,7 @@ async function createStream(manager: JetStreamManager, plan: StreamPlan, log: Lo
   }
 }
 
-/** Only the age and size limits may remove messages, oldest first. A max_age of 0 means unlimited. */
+/** The broker may remove messages only for the size limit, oldest first. The nodes enforce the age limit. */
 function buildStreamConfig(plan: StreamPlan): Partial<StreamConfig> & { name: string } {
   return {
     name: plan.name,
@@ -141,7 +140,7 @@ function buildStreamConfig(plan: StreamPlan): Partial<StreamConfig> & { name: st
     storage: StorageType.File,
     retention: RetentionPolicy.Limits,
     discard: DiscardPolicy.Old,
-    max_age: nanos(plan.retentionAgeMs),
+    metadata: { [MAX_AGE_KEY]: String(plan.retentionAgeMs) },
     max_bytes: plan.retentionBytes,
     max_msgs: UNLIMITED,
     num_replicas: plan.replicas,
@@ -198,7 +197,7 @@ function incompatibleStreamError(stream: string, { setting, found, wanted, chang
 /** Lists the differences from the plan, harmful ones first. A paused stream is compared by its saved settings. */
 export function compareStream(found: StreamConfig, plan: StreamPlan): Difference[] {
   const config = { ...found, ...buildResumeUpdate(found) };
-  return [...harmfulDifferences(config, plan), ...retentionDifferences(config, plan)];
+  return [...harmfulDifferences(config, plan), ...retentionDifferences({ ...config, metadata: found.metadata }, plan)];
 }
 
 function harmfulDifferences(config: StreamConfig, plan: StreamPlan): Difference[] {
@@ -239,12 +238,9 @@ function retentionDifferences(config: StreamConfig, plan: StreamPlan): Differenc
   const compare = (setting: string, found: string, wanted: string, change: Partial<StreamConfig>): void => {
     if (found !== wanted) differences.push({ setting, found, wanted, harmful: false, change });
   };
-  const maxAge = nanos(plan.retentionAgeMs);
-  compare("max_age", formatLimit(config.max_age / NANOS_PER_SECOND, "s"), formatLimit(maxAge / NANOS_PER_SECOND, "s"), {
-    max_age: maxAge,
-    // JetStream rejects a duplicate window longer than max_age. Marmot does not depend on the window.
-    duplicate_window: maxAge > 0 ? Math.min(config.duplicate_window, maxAge) : config.duplicate_window,
-  });
+  const ageUpdate = buildAgeUpdate(config, plan.retentionAgeMs);
+  const formatAge = (ms: number) => formatLimit(ms / 1_000, "s");
+  compare("max_age", formatAge(readMaxAgeMs(config)), formatAge(plan.retentionAgeMs), ageUpdate);
   if (!plan.hasDefaultSize || !isLimitedByDisk(config)) {
     compare("max_bytes", formatLimit(config.max_bytes, "bytes"), formatLimit(plan.retentionBytes, "bytes"), {
       max_bytes: plan.retentionBytes,

@@ -20,6 +20,9 @@ import { observeBackup } from "./backup_observer.ts";
 import type { NodeContext } from "./context.ts";
 import { monitorLocalMigrations } from "./local_migrations.ts";
 import { monitorRetention } from "./retention_monitor.ts";
+import type { Resync } from "./resync.ts";
+import { monitorStandstill } from "./standstill.ts";
+import { expireMessages } from "./stream_expiry.ts";
 import { runVerifyScheduler } from "./verify_scheduler.ts";
 import type { SiteLayout } from "../state/site_file.ts";
 import type { SnapshotContext, SnapshotPlan } from "../snapshot/scheduler.ts";
@@ -76,8 +79,8 @@ export class BackgroundTasks {
   }
 
   /** Starts the tasks, which run until the signal is aborted. Later calls do nothing. */
-  start(broker: Broker): void {
-    this.running ??= this.run(broker);
+  start(broker: Broker, resync: Resync): void {
+    this.running ??= this.run(broker, resync);
   }
 
   /** Lists the nodes of the cluster. The list is empty before the first connection. */
@@ -114,7 +117,7 @@ export class BackgroundTasks {
     return { ...context, dbPath: context.place.dbPath, hasStore, status: () => context.replication().status() };
   }
 
-  private async run(broker: Broker): Promise<void> {
+  private async run(broker: Broker, resync: Resync): Promise<void> {
     const { plan: { snapshots, snapshotEveryMs, verifyEveryMs = DEFAULT_VERIFY_EVERY_MS }, context } = this;
     this.broker = broker;
     const noQuorum = context.problems.condition({ subject: "broker", message: NO_QUORUM_MESSAGE, level: "warn" });
@@ -134,6 +137,8 @@ export class BackgroundTasks {
       monitorSplits(broker.registry, { ...context, nodeId: () => context.replication().nodeId, hasRejoined }),
       removeAbsentNodes(broker, { ...context, engine: () => context.replication().engine }),
       monitorRetention(broker, context),
+      expireMessages(broker, node),
+      monitorStandstill(broker, { ...node, resync }),
       monitorAbandonedTables(broker, context),
       monitorLocalMigrations(broker.registry, context),
       serveStagedSnapshots(broker, node),

@@ -25,7 +25,7 @@ import {
 import { BackgroundTasks, type TaskSettings } from "./background_tasks.ts";
 import { BrokerSession } from "./broker_session.ts";
 import { DatabaseSession } from "./database_session.ts";
-import { Resync, type ResyncOptions } from "./resync.ts";
+import { Resync } from "./resync.ts";
 import { identifyLockHolder } from "../state/lock_holder.ts";
 import { restoreDroppedTables } from "../state/metadata_backup.ts";
 import { DEFAULTS, type Node, type NodeOptions, type Settings } from "./options.ts";
@@ -189,14 +189,12 @@ export class RunningNode implements Node {
     this.messageVersion = new MessageVersionCheck(cluster);
     this.basisVersion = new MessageVersionCheck(cluster, VERSION_7_FEATURE);
     this.imageVersion = new MessageVersionCheck(cluster, VERSION_6_FEATURE);
-    const fetchPeerCopy: ResyncOptions["copy"] = (broker, path, minSequences) =>
-      this.fetchPeerCopy(broker, path, minSequences);
     const restart = (event: EventCode, reason: string) => this.restart(event, reason);
     this.resync = new Resync({
       ...context,
       retryDatabase: (action) => this.withDatabaseRetry(action),
       readOnly: options.readOnly,
-      copy: fetchPeerCopy,
+      copy: (...request) => this.fetchPeerCopy(...request),
       keepCopy: (db) => this.keepCopy(db),
       lease: this.writeLease,
       restart,
@@ -396,8 +394,13 @@ export class RunningNode implements Node {
   }
 
   /** Fetches a copy of another node's database that has reached at least the given sequences. */
-  protected fetchPeerCopy(broker: Broker, path: string, minSequences: readonly number[]): Promise<unknown> {
-    return cloneFromCluster(broker, path, this.options.runtime, this.shutdown.signal, minSequences);
+  protected fetchPeerCopy(
+    broker: Broker,
+    path: string,
+    from: readonly number[],
+    signal: AbortSignal,
+  ): Promise<unknown> {
+    return cloneFromCluster(broker, path, this.options.runtime, signal, from);
   }
 
   protected keepCopy(db: Database): Promise<string> {
@@ -530,7 +533,7 @@ export class RunningNode implements Node {
       await connection.close();
       throw error;
     }
-    this.backgroundTasks.start(broker);
+    this.backgroundTasks.start(broker, this.resync);
     this.joining.resolve(broker);
     this.log.info("connected", { broker: broker.description });
   }

@@ -14,6 +14,7 @@ import { errorMessage } from "../core/errors.ts";
 import type { EventCode } from "../core/events.ts";
 import type { Condition } from "../core/problems.ts";
 import { pollUntil, retryBroker } from "../core/retry.ts";
+import { Notifier } from "../core/task_runner.ts";
 import type { ApplyTransaction } from "../replication/apply/transaction.ts";
 import { DiscardedRows } from "../replication/lease/discarded_rows.ts";
 import { undoPendingEntries } from "../replication/lease/local_undo.ts";
@@ -54,7 +55,7 @@ const DECISION_POLL_MS = 50;
 
 export interface ResyncOptions extends ResyncContext {
   /** Fetches a copy of another node's database that has no pending changes and has reached the given sequences. */
-  readonly copy: (broker: Broker, path: string, minSequences: readonly number[]) => Promise<unknown>;
+  readonly copy: (broker: Broker, path: string, from: readonly number[], signal: AbortSignal) => Promise<unknown>;
   /** Reopens the database, after which the node calls `isDue`. */
   readonly restart: (event: EventCode, reason: string) => void;
 }
@@ -83,6 +84,10 @@ export class Resync {
   /** True while the node must not publish, because another has recovered some of its pending entries. */
   private hasRecoveredEntries = false;
   readonly published: PublishedEntries;
+  /** Set while the node waits for a copy that has reached these sequences. */
+  transfer: { readonly from: readonly number[]; readonly canceled: AbortController } | undefined;
+  /** Notified whenever the node finds that it needs another node's help. */
+  readonly needed: Notifier = new Notifier();
 
   constructor(private readonly options: ResyncOptions) {
     this.published = new PublishedEntries(options.place.folder);
@@ -113,6 +118,7 @@ export class Resync {
     event: EventCode = "resyncStarted",
   ): string | undefined {
     const { restart, runtime, signal } = this.options;
+    this.needed.notify();
     if (this.requestedMode !== undefined || runtime.clock.now() < this.notBefore) return this.blockedReason;
     if (!isTruncated) {
       this.requestedMode = "follow";
@@ -149,6 +155,26 @@ export class Resync {
     }
     this.requestedMode = "follow";
     restart("rewindStarted", `the write lease was revoked; another node's snapshot is needed because ${obstacle}`);
+  }
+
+  /** Ends the wait for a copy or for the next attempt, because the streams have been reinitialized. */
+  retryNow(): void {
+    this.notBefore = -Infinity;
+    this.transfer?.canceled.abort();
+  }
+
+  /** Returns false if `retryNow` has canceled the transfer. */
+  private async fetchCopy(broker: Broker, path: string, from: readonly number[]): Promise<boolean> {
+    const { canceled } = this.transfer = { from, canceled: new AbortController() };
+    this.needed.notify();
+    try {
+      await this.options.copy(broker, path, from, AbortSignal.any([this.options.signal, canceled.signal]));
+    } catch (error) {
+      if (!canceled.signal.aborted) throw error;
+    } finally {
+      this.transfer = undefined;
+    }
+    return !canceled.signal.aborted;
   }
 
   /** A replica repairs nothing, so it would confirm uncaptured rows that a third node lacks. */
@@ -226,7 +252,7 @@ export class Resync {
     broker: Broker,
     shouldReinitialize: boolean,
   ): Promise<string | undefined> {
-    const { copy: fetchPeerCopy, place, problems, runtime, signal, retryDatabase } = this.options;
+    const { place, problems, runtime, signal, retryDatabase } = this.options;
     const write = (body: (work: ApplyTransaction) => void) => applyTransaction(this.options, replication, body);
     const reinitialized = shouldReinitialize ? await reinitializeStreams({ db, broker, runtime, signal, write }) : [];
     if (reinitialized.length > 0) {
@@ -253,12 +279,14 @@ export class Resync {
     const path = join(place.folder, "other-node.db");
     removeDatabase(path);
     try {
-      await fetchPeerCopy(broker, path, minSequences);
+      if (!await this.fetchCopy(broker, path, minSequences)) return await this.attempt(db, replication, broker, false);
       const copy = openDatabase(path);
       try {
         await this.options.retryDatabase(() => adoptMirrors(db, copy, replication));
         const objection = findInconsistency(copy, this.acceptsGaps(replication, copy)) ??
-          await retryDatabase(() => findCopyObjection(copy, lost ? undefined : db, minSequences, broker));
+          await retryDatabase(() =>
+            findCopyObjection(copy, lost ? undefined : db, minSequences, old.sequences, broker)
+          );
         if (objection !== undefined) return objection;
         const mustWait = () => awaitsOwnMigration(db, readAppliedSchema(copy), this.options.lease.mayHaveUnconfirmed);
         if (await this.options.retryDatabase(mustWait)) return UNSHARED_MIGRATION;

@@ -193,7 +193,7 @@ export async function decideRecovery({ db, broker, runtime, signal }: RecoveryCo
   return { kind: "begin", truncations, nodes };
 }
 
-function hasStopped({ stops }: ListedNode, { name }: ChangeStream): boolean {
+export function hasStopped({ stops }: ListedNode, { name }: ChangeStream): boolean {
   return stops.some((stop) => stop.startsWith(`${name}: `));
 }
 
@@ -257,6 +257,31 @@ export async function reinitializeStreams(context: WritableRecoveryContext): Pro
     planned.forEach(({ truncation, record }) => moveCursorToStart(db, truncation.shard, record, truncation.newest.time))
   );
   return planned.map(({ truncation }) => truncation.stream.name);
+}
+
+/** Lists the shards whose streams cannot be followed from this database's cursors. */
+export async function listBrokenShards(db: Database, streams: readonly ChangeStream[]): Promise<number[]> {
+  const broken = new Set((await findTruncations(db, streams)).map(({ shard }) => shard));
+  for (const [shard, { sequence }] of readPositions(db)) {
+    if ((await streams[shard]!.state()).firstSequence > sequence + 1) broken.add(shard);
+  }
+  return [...broken];
+}
+
+/** Reinitializes those streams from a database that the operator has chosen. Its node then skips to their start. */
+export async function continueFromCopy(db: Database, { streams, registry }: Broker): Promise<void> {
+  for (const shard of await listBrokenShards(db, streams)) {
+    const [by, seen, newest] = [readNodeId(db), readVersionVector(db, shard), readNewest(db, shard)];
+    const { lastSequence } = await streams[shard]!.state();
+    const stored = await REINITIALIZATIONS_KEY.update(registry, (all) => {
+      const records = all[shard] ?? [];
+      // One sequence is skipped, so that no other copy and no archive can continue across the gap.
+      const start = Math.max(lastSequence, newest.sequence, newest.time, ...records.map(({ start }) => start)) + 2;
+      const passed = records.filter(({ start }) => start <= newest.sequence + 1);
+      return { ...all, [shard]: [...passed, { by, start, seen }] };
+    });
+    await streams[shard]!.beginAt!(stored[shard]!.at(-1)!.start);
+  }
 }
 
 interface PlannedReinitialization {
@@ -338,7 +363,7 @@ function findReinitializationAfter(
   return all?.find(({ start }) => start > sequence + 1 && start <= lastSequence + 1);
 }
 
-function readNodeId(db: Database): string {
+export function readNodeId(db: Database): string {
   return readMetadata(db, "id") ?? "";
 }
 
@@ -370,20 +395,26 @@ export async function findRequiredSequences(db: Database, broker: Broker): Promi
 /**
  * Returns the reason why the streams cannot be followed from a copy's cursors, or undefined if they can.
  * @param db undefined if this node is known to have changes that the streams have lost
+ * @param ends the last sequences of the streams before the copy was requested
  * @throws DivergedError if the copy lacks changes that this node has
  */
 export async function findCopyObjection(
   copy: Database,
   db: Database | undefined,
   minSequences: readonly number[],
-  { streams }: Broker,
+  ends: readonly number[],
+  broker: Broker,
 ): Promise<string | undefined> {
-  const copyCursors = readPositions(copy);
+  const [{ streams }, copyCursors] = [broker, readPositions(copy)];
   for (const [shard, stream] of streams.entries()) {
     const sequence = copyCursors.get(shard)?.sequence ?? 0;
     if (sequence < minSequences[shard]!) return "the source node is behind this node";
-    if ((await stream.state()).firstSequence > sequence + 1) {
-      return "the source node is also behind the stream's retention window";
+    const { firstSequence } = await stream.state();
+    if (firstSequence > sequence + 1) return "the source node is also behind the stream's retention window";
+    if (firstSequence > ends[shard]! + 1) {
+      if (db === undefined) return "the stream was reinitialized during the transfer";
+      // The new epochs after a reinitialization hide what the copy lacks.
+      await findRequiredSequences(db, broker);
     }
     if (db && !dominates(readVersionVector(copy, shard), readVersionVector(db, shard))) {
       throw new DivergedError(stream.name);

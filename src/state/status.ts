@@ -572,15 +572,17 @@ function formatProcessLines(report: StatusReport): string[] {
   ];
 }
 
-/** A rewinding node does not use the streams, so `connected` is false even if the broker is reachable. */
-export function isPausedForRewind({ lease, problems = [] }: Pick<StatusReport, "lease" | "problems">): boolean {
-  return lease?.rewinding === true && !problems.some(({ subject, stands }) => subject === "broker" && stands);
+/** Names the operation because of which `connected` is false even if the broker is reachable. */
+export function findPause({ lease, problems = [] }: Pick<StatusReport, "lease" | "problems">): string | undefined {
+  if (problems.some(({ subject, stands }) => subject === "broker" && stands)) return undefined;
+  if (lease?.rewinding) return "rewind";
+  return problems.some(({ code }) => code === "no_donor") ? "resync" : undefined;
 }
 
 /** A node stays connected to a broker that has lost its quorum or its hub, although nothing can be published. */
 function describeConnection(report: StatusReport): string {
   const { connected, problems = [] } = report;
-  if (!connected) return isPausedForRewind(report) ? "paused for the rewind" : "unreachable";
+  if (!connected) return findPause(report) ? `paused for the ${findPause(report)}` : "unreachable";
   return problems.some(isBrokerOutage) ? "unavailable" : "connected";
 }
 

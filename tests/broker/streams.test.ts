@@ -12,6 +12,7 @@ import {
 } from "@nats-io/jetstream";
 import { BrokerUnreachableError, EXIT, MarmotError } from "../../src/core/errors.ts";
 import { type BrokerOptions, connectBroker } from "../../src/nats/jetstream_broker.ts";
+import { readMaxAgeMs } from "../../src/nats/age_retention.ts";
 import { connectNats } from "../../src/nats/connection.ts";
 import type { KvRegistry } from "../../src/nats/registry.ts";
 import { createRecordingLog, type RecordingLog } from "../harness/recording_log.ts";
@@ -78,7 +79,7 @@ test("creates missing streams with file storage, age and size limits, and the di
   assert.equal(config.storage, StorageType.File);
   assert.equal(config.retention, RetentionPolicy.Limits);
   assert.equal(config.discard, DiscardPolicy.Old);
-  assert.equal(config.max_age, 7 * DAY_MS * 1e6);
+  assert.deepEqual([config.max_age, config.metadata!["marmot.max_age_ms"]], [0, String(7 * DAY_MS)]);
   assert.equal(config.max_bytes, 2 * GIB);
   assert.equal(config.max_msgs, -1);
   assert.equal(config.num_replicas, 1);
@@ -109,7 +110,7 @@ test("warns about different retention settings, and applies them with --update-s
   for (const name of ["orders-1", "orders-2"]) {
     const { config } = await client.manager.streams.info(name);
     assert.equal(config.max_bytes, GIB / 2);
-    assert.equal(config.max_age, DAY_MS * 1e6);
+    assert.deepEqual([config.max_age, readMaxAgeMs(config)], [0, DAY_MS]);
   }
   assert.deepEqual((await start(other)).entries, []);
 });
@@ -144,12 +145,32 @@ test("lowers retention to one minute and raises it again", async () => {
   await using server = await startNatsServer();
   await using client = await connectAdmin(server.url);
   await start(buildOptions(server.url));
+  // As version 0.11 creates it.
+  await client.manager.streams.update("orders-1", { max_age: 7 * DAY_MS * 1e6, metadata: {} });
   for (const retentionAgeMs of [MINUTE_MS, DAY_MS]) {
     const options = buildOptions(server.url, { retentionAgeMs });
     await start({ ...options, updateStreams: true });
     assert.equal((await client.manager.streams.info("orders-1")).config.max_age, retentionAgeMs * 1e6);
     assert.deepEqual((await start(options)).entries, []);
   }
+});
+
+test("takes over the age limit of an older stream, unless that cannot be purged", async () => {
+  await using server = await startNatsServer();
+  await using client = await connectAdmin(server.url);
+  await start(buildOptions(server.url));
+  for (const [name, deny_purge] of [["orders-1", false], ["orders-2", true]] as const) {
+    const config: Partial<StreamConfig> = { max_age: DAY_MS * 1e6, metadata: {}, deny_purge };
+    await client.manager.streams.update(name, config);
+  }
+  const broker = await connectBroker(buildOptions(server.url), createRecordingLog());
+  await using _connection = { [Symbol.asyncDispose]: () => broker.close() };
+  const limits = await Promise.all(broker.streams.map(async (stream) => [
+    await stream.disableBrokerExpiry!(),
+    (await client.manager.streams.info(stream.name)).config.max_age / 1e6,
+    (await stream.state()).maxAgeMs,
+  ]));
+  assert.deepEqual(limits, [[DAY_MS, 0, DAY_MS], [Infinity, DAY_MS, DAY_MS]]);
 });
 
 test("starts in an account that requires a size limit on every stream", async () => {

@@ -1,4 +1,5 @@
-/** `marmot cluster take-over`: makes this node run the only broker after the permanent loss of the others. */
+/** `marmot cluster take-over`: makes this node run the only broker, or supply the copy that all nodes lack. */
+import { existsSync } from "node:fs";
 import { join } from "node:path";
 import { KEY_FILE } from "../../app/join_by_invitation.ts";
 import { hasCommandStore } from "../../app/saved_settings.ts";
@@ -7,12 +8,17 @@ import { planTakeover } from "../../broker/autocluster/forced_takeover.ts";
 import { getBrokerFiles, readBrokerState } from "../../broker/server/files.ts";
 import { errorMessage, EXIT, type ExitCode, MarmotError } from "../../core/errors.ts";
 import type { Store } from "../../core/store_interface.ts";
+import { findStandstill } from "../../node/standstill.ts";
+import { continueFromCopy } from "../../node/stream_recovery.ts";
+import { requestSnapshot } from "../../snapshot/scheduler.ts";
+import { COMMAND_BUSY_TIMEOUT_MS, openDatabase } from "../../sqlite/driver/connection.ts";
 import { readMetadata } from "../../sqlite/catalog/internal_tables.ts";
 import { readPositions } from "../../sqlite/metadata/cursors.ts";
 import {
   createDataDirectory,
   findDatabase,
   formatNodeName,
+  isRunning,
   type NodePlace,
   tryLockNode,
   withDatabase,
@@ -20,7 +26,9 @@ import {
 import { readMemberFile } from "../../state/membership_file.ts";
 import { listStartedAuxiliaries } from "../../state/site_file.ts";
 import { readReplacedBroker, recordReplacedCluster } from "../../state/takeover_files.ts";
-import { type CommandContext, openStore } from "./context.ts";
+import { readStatusFile } from "../../state/status.ts";
+import { withBroker } from "./connect.ts";
+import { type CommandContext, openStore, withDatabasePath } from "./context.ts";
 import { formatTime } from "../../core/format.ts";
 import { loadBackup } from "../../app/parts.ts";
 
@@ -37,6 +45,8 @@ export async function takeOver(context: CommandContext, force: boolean): Promise
   const { dbPath } = context;
   const place = findDatabase(dbPath, false);
   const { folder } = place;
+  const stranded = [place, ...listStartedAuxiliaries(place.dbPath)].map(({ dbPath }) => dbPath).filter(lacksDonor);
+  if (stranded.length > 0) return await endStandstill(context, place, stranded, force);
   const member = readMemberFile(folder);
   const clustered = await planTakeover(folder, member && join(folder, KEY_FILE));
   const takeover = clustered ?? (member && planMemberTakeover(folder, member));
@@ -70,6 +80,41 @@ export async function takeOver(context: CommandContext, force: boolean): Promise
   const summary =
     `This node's broker is now standalone and has kept its data. Restart Marmot on ${dbPath}. Nodes that know ` +
     "this node will reconnect automatically. Use `marmot invite` to add new nodes.";
+  return await addBackupNotes(context, place, summary);
+}
+
+function lacksDonor(dbPath: string): boolean {
+  if (!existsSync(dbPath)) return false;
+  const place = findDatabase(dbPath, false);
+  return (readStatusFile(place)?.problems ?? []).some(({ code }) => code === "no_donor") && isRunning(place);
+}
+
+/** Different nodes may have the newest copies of a site's databases, so one refusal does not hold back the others. */
+async function endStandstill(
+  context: CommandContext,
+  place: NodePlace,
+  dbPaths: readonly string[],
+  force: boolean,
+): Promise<string> {
+  const { runtime, signal } = context;
+  // The backup is compared first, because the takeover moves the cursors.
+  const summary = await addBackupNotes(context, place, "Replication will resume from this node's copy shortly.");
+  const refusals: string[] = [];
+  for (const dbPath of dbPaths) {
+    await withBroker(withDatabasePath(context, dbPath), async (broker) => {
+      using db = openDatabase(dbPath, { readOnly: true, busyTimeoutMs: COMMAND_BUSY_TIMEOUT_MS });
+      const { takeover, advice = "another node is replicating again" } =
+        await findStandstill({ db, broker, runtime, signal }, place.dbPath) ?? {};
+      if (takeover !== "safe" && !(takeover === "forced" && force)) return void refusals.push(`${dbPath}: ${advice}`);
+      await continueFromCopy(db, broker);
+      await requestSnapshot(broker.registry, { isUrgent: true });
+    });
+  }
+  if (refusals.length > 0) throw takeoverError(refusals.join(". "));
+  return summary;
+}
+
+async function addBackupNotes(context: CommandContext, place: NodePlace, summary: string): Promise<string> {
   if (!hasCommandStore(context.effective)) return summary;
   const notes = await openStore(context)
     .then((store) => compareAllWithBackup(place, store, AbortSignal.timeout(STORE_TIMEOUT_MS)))

@@ -37,6 +37,8 @@ export class ClusterStream {
   private duplicate: StoredMessage | undefined;
   /** If set, the stream's state includes the broker's time. */
   clock: (() => number) | undefined;
+  /** If set, the nodes that connect enforce this age limit. */
+  retention: { readonly maxAgeMs: number; isEnforcedByBroker: boolean } | undefined;
 
   constructor(readonly name: string, readonly shard: number) {}
 

@@ -290,9 +290,18 @@ export class Link implements Broker {
 class LinkStream implements ChangeStream {
   readonly name: string;
   readonly read?: NonNullable<ChangeStream["read"]>;
+  readonly disableBrokerExpiry?: () => Promise<number>;
 
   constructor(private readonly link: Link, private readonly stream: ClusterStream) {
     this.name = stream.name;
+    const { retention } = stream;
+    if (retention !== undefined) {
+      this.disableBrokerExpiry = () =>
+        link.request(() => {
+          retention.isEnforcedByBroker = false;
+          return retention.maxAgeMs;
+        });
+    }
     if (!link.options.readsRanges) return;
     this.read = ({ from, to }) => link.request(() => stream.from(from).slice(0, to - from + 1));
   }

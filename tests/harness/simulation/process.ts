@@ -65,7 +65,7 @@ export interface ProcessHost {
   beforeRewind?(): void;
   keepCopy?(): string;
   observeJob?(job: Job): JobHooks;
-  fetchPeerCopy(to: string): Promise<void>;
+  fetchPeerCopy(to: string, signal: AbortSignal): Promise<void>;
   beforeStatement(sql: string, executes: boolean): void;
   marmotCommitted(): void;
   marmotStamp(sql: string, isJob: boolean): bigint;
@@ -105,8 +105,8 @@ class InstrumentedNode extends RunningNode {
     return this.process.options.node.world.resyncs;
   }
 
-  protected override fetchPeerCopy(_broker: Broker, to: string): Promise<void> {
-    return this.process.options.node.fetchPeerCopy(to);
+  protected override fetchPeerCopy(_broker: Broker, to: string, _from: unknown, signal: AbortSignal): Promise<void> {
+    return this.process.options.node.fetchPeerCopy(to, signal);
   }
 
   /** A real copy would take real time. */

@@ -119,12 +119,11 @@ export class Sidecar implements ProcessHost {
   }
 
   /** Waits for a donor as a transfer does, and clones its file. Virtual time stands still while pages are copied. */
-  async fetchPeerCopy(to: string): Promise<void> {
+  async fetchPeerCopy(to: string, signal: AbortSignal): Promise<void> {
     const { process, world: { time, nodes, random, counters } } = this;
     const pause = (ms: number) => new Promise<void>((resolve) => time.after(ms, () => process!.dead || resolve()));
     const isDonor = (node: Sidecar) => node !== this && !this.isOffline && !node.isOffline && isHealthy(node);
     this.restored?.noteResync();
-    const { signal } = process!.running["shutdown"];
     do {
       await pause(DONOR_POLL_MS);
       signal.throwIfAborted();
@@ -148,7 +147,7 @@ export class Sidecar implements ProcessHost {
       releaseTime();
       await pause(0);
     }
-    if (isReleased) return this.fetchPeerCopy(to);
+    if (isReleased) return this.fetchPeerCopy(to, signal);
     counters.add("resync copies");
     this.world.expected.hasResync = true;
   }
