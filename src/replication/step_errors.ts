@@ -16,6 +16,8 @@ const DROPPED_TABLES_RETRY_MS = 10;
 const LOCK_WARNING_MS = 10_000;
 /** The retry delay for a shard that an internal error has stopped. */
 const STOPPED_RETRY_MS = 10_000;
+const DAMAGE_ADVICE = "If `PRAGMA integrity_check` confirms the damage, stop Marmot and the application, move the " +
+  "file and its -wal file aside, and start Marmot to fetch a copy. Keep both files: only they have the pending changes";
 
 export class StepErrorHandler {
   /** True once a step has failed because an internal table was dropped. */
@@ -53,10 +55,8 @@ export class StepErrorHandler {
       return DROPPED_TABLES_RETRY_MS;
     }
     const stack = problem === "other" && error instanceof Error ? error.stack : undefined;
-    this.errorProblem.raise(isInternalError(error) ? describeInternalError(error) : errorMessage(error), {
-      problem,
-      stack,
-    });
+    const reason = isInternalError(error) ? describeInternalError(error) : errorMessage(error);
+    this.errorProblem.raise(problem === "corrupt" ? `${reason}. ${DAMAGE_ADVICE}` : reason, { problem, stack });
     return ERROR_RETRY_MS;
   }
 
