@@ -37,8 +37,7 @@ export class FileCommitSync implements CommitSync {
       if (journal !== undefined) await this.syncData(journal.descriptor);
       await syncDirectoryAsync(dirname(this.dbPath));
     } catch (cause) {
-      const remedy = "Check the disk and its free space, and replace it if this continues.";
-      throw new MarmotError(`Cannot sync ${this.dbPath}: ${errorMessage(cause)}. ${remedy}`, EXIT.database, { cause });
+      throw syncFailedError(this.dbPath, cause);
     }
   }
 
@@ -58,6 +57,11 @@ export class FileCommitSync implements CommitSync {
       throw error;
     }
   }
+}
+
+export function syncFailedError(path: string, cause: unknown): MarmotError {
+  const remedy = "Check the disk and its free space, and replace it if this continues.";
+  return new MarmotError(`Cannot sync ${path}: ${errorMessage(cause)}. ${remedy}`, EXIT.database, { cause });
 }
 
 function openIfExists(path: string): ReturnType<typeof closeOnExit> | undefined {

@@ -13,6 +13,7 @@ import process from "node:process";
 import { DatabaseSync, type StatementSync } from "node:sqlite";
 import type { WalGuard } from "../../core/database_interface.ts";
 import { unlessFailing } from "../../core/errors.ts";
+import { syncFailedError } from "../../runtime/commit_sync.ts";
 import { statQuickly } from "../../runtime/statx.ts";
 
 /** The two salt values in the WAL header, which change on every reset. See sqlite.org/fileformat.html#walformat. */
@@ -85,7 +86,12 @@ export class ReaderWalGuard implements WalGuard {
   syncWal(): void {
     const reader = this.attach();
     // Windows cannot sync a read-only descriptor, and does not let anyone delete an open WAL.
-    if (reader !== undefined && process.platform !== "win32") fsyncSync(reader.walDescriptor);
+    if (reader === undefined || process.platform === "win32") return;
+    try {
+      fsyncSync(reader.walDescriptor);
+    } catch (cause) {
+      throw syncFailedError(this.path!, cause);
+    }
   }
 
   readWal(target: Uint8Array, offset: number): boolean {
