@@ -30,6 +30,11 @@ export function hasLittleMemory(): boolean {
   return getMemoryLimit() < SMALL_LIMIT_BYTES;
 }
 
+/** Returns the machine's free swap space in bytes, with which a process can outlast a short peak above its limit. */
+export function readFreeSwap(read: (path: string) => string = readIfAvailable): number {
+  return 1024 * Number(/^SwapFree: +(\d+) kB$/m.exec(read("/proc/meminfo"))?.[1] ?? 0);
+}
+
 /** Returns the lowest limit of this process's control group and its known ancestors, or Infinity if there is none. */
 export function readControlGroupLimit(read: (path: string) => string = readIfAvailable): number {
   const groups = read("/proc/self/cgroup");

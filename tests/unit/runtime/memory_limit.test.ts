@@ -1,7 +1,7 @@
 /** Tests how the memory limit is read from both versions of control groups. */
 import assert from "node:assert/strict";
 import { test } from "node:test";
-import { readControlGroupLimit } from "../../../src/runtime/memory_limit.ts";
+import { readControlGroupLimit, readFreeSwap } from "../../../src/runtime/memory_limit.ts";
 
 const VERSION_2_MOUNT = "35 24 0:30 / /sys/fs/cgroup rw,nosuid shared:9 - cgroup2 cgroup2 rw,memory_recursiveprot\n";
 
@@ -47,4 +47,9 @@ test("a version 1 container finds the limit of a hidden ancestor in its statisti
     "memory/memory.stat": "cache 7\nhierarchical_memory_limit 500\nhierarchical_memsw_limit 900",
   };
   assert.equal(readLimit("4:memory:/ecs/task/a\n", describeVersion1Mounts("/ecs/task/a"), limits), 500);
+});
+
+test("reads the free swap space, of which other systems have none", () => {
+  assert.equal(readFreeSwap(() => "SwapTotal:       4096 kB\nSwapFree:        2048 kB\n"), 2 * 2 ** 20);
+  assert.equal(readFreeSwap(() => ""), 0);
 });

@@ -8,7 +8,7 @@ import { chacha20poly1305 } from "@noble/ciphers/chacha.js";
 import { Decrypter, Encrypter, Stanza } from "age-encryption";
 import { EXIT, MarmotError, unlessFailing } from "../../../core/errors.ts";
 import { formatBytes } from "../../../core/format.ts";
-import { getMemoryLimit } from "../../../runtime/memory_limit.ts";
+import { getMemoryLimit, readFreeSwap } from "../../../runtime/memory_limit.ts";
 
 const SALT_LABEL = "age-encryption.org/v1/scrypt";
 const SALT_BYTES = 16;
@@ -72,7 +72,7 @@ export function requireMemory(workFactor: number, limitBytes: number): void {
 }
 
 async function deriveCipher(passphrase: string, salt: Uint8Array, workFactor: number) {
-  requireMemory(workFactor, getMemoryLimit());
+  requireMemory(workFactor, getMemoryLimit() + readFreeSwap());
   const cost = 2 ** workFactor;
   // scrypt needs slightly more than 128 bytes per block, which exceeds the default limit.
   const options = { N: cost, r: BLOCK_SIZE, p: 1, maxmem: 192 * cost * BLOCK_SIZE };
