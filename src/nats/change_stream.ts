@@ -171,7 +171,9 @@ export class JetStreamChangeStream implements ChangeStream {
     const maxAgeMs = readMaxAgeMs(config);
     if (config.max_age > 0 && !isPaused(config)) {
       const update = () => this.manager.streams.update(this.name, { ...buildAgeUpdate(config, maxAgeMs), max_age: 0 });
-      await this.#request(`update the stream ${this.name}`, update);
+      // After a crash, a cluster replays a stream's creation, with the old limit. Creating it again replaces that record.
+      const persist = (updated: StreamInfo) => this.manager.streams.add(updated.config);
+      await this.#request(`update the stream ${this.name}`, () => update().then(persist));
     }
     return maxAgeMs || Infinity;
   }
