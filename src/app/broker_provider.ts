@@ -36,6 +36,8 @@ import { publishDeparture } from "../broker/gateway/departed_keys.ts";
 import { readNodeReports } from "../cluster/node_directory.ts";
 import { LEAVING_FEATURE, LEAVING_SHRINK_FEATURE, listNodesWithout } from "../cluster/node_report.ts";
 import type { BrokerRole } from "../host/departure.ts";
+import { releaseHistory } from "../node/history_release.ts";
+import { systemRuntime } from "../runtime/system_runtime.ts";
 
 const TOPOLOGY_TIMEOUT_MS = 10_000;
 
@@ -152,6 +154,7 @@ class BrokerNode implements BrokerRole {
   readonly #plans: ClusterPlanStore;
   /** The broker that the saved join information names, or undefined before the first connection. */
   #announced: { readonly server: EmbeddedServer | undefined } | undefined;
+  #shrinkStreams: (() => Promise<number>) | undefined;
 
   constructor(
     private readonly effective: EffectiveConfig,
@@ -162,8 +165,10 @@ class BrokerNode implements BrokerRole {
   ) {
     const [{ config }, { folder, dbPath }] = [effective, place];
     this.#plans = new ClusterPlanStore(folder);
+    const shrinkStreams = async () => await this.#shrinkStreams?.();
     this.#local = new EmbeddedBroker({
       ...identity,
+      shrinkStreams,
       folder,
       name: formatNodeName(dbPath),
       isEphemeral: config.ephemeral,
@@ -174,6 +179,7 @@ class BrokerNode implements BrokerRole {
     this.#peer = new BrokerPeer(this.#local, {
       ...identity,
       folder,
+      shrinkStreams,
       isCandidate: config.broker === "auto",
       program: config.natsServer,
       replaceAfterMs: config.replaceAfter,
@@ -197,6 +203,8 @@ class BrokerNode implements BrokerRole {
     this.#announce();
     local.follow(broker.registry);
     if (this.#mayCluster) {
+      this.#shrinkStreams = () =>
+        releaseHistory(broker, { runtime: systemRuntime(this.log), signal }).then(broker.measureStreams);
       this.#peer.follow(broker);
       // Another node may have restarted with new addresses.
       broker.onConnection((isConnected) => {

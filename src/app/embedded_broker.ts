@@ -29,6 +29,7 @@ import { readMemberFile, retireMemberFile } from "../state/membership_file.ts";
 import { readReplacedBroker } from "../state/takeover_files.ts";
 import { saveMovedGateway } from "./known_gateways.ts";
 import { listAdvertisedAddresses } from "./local_addresses.ts";
+import type { ShrinkableStreams } from "../broker/autocluster/disk_space_check.ts";
 
 /** How long to wait for the gateway to listen. A gateway that cannot listen logs the error and retries. */
 const GATEWAY_OPEN_TIMEOUT_MS = 5_000;
@@ -42,7 +43,7 @@ interface RunningServer {
   stop(): Promise<void>;
 }
 
-export interface EmbeddedBrokerOptions extends BrokerIdentity {
+export interface EmbeddedBrokerOptions extends BrokerIdentity, ShrinkableStreams {
   /** The host name and database path, for display. */
   readonly name: string;
   readonly isSeed: boolean;
@@ -213,7 +214,7 @@ export class EmbeddedBroker implements LocalBroker {
   }
 
   async #launchMember(listen: HostPort | undefined): Promise<RunningServer> {
-    const { folder, key, server: { program } } = this.options;
+    const { folder, key, shrinkStreams, server: { program } } = this.options;
     const [plan, files] = [this.#plans.read()!, getBrokerFiles(folder)];
     // The seed keeps the port of its standalone broker.
     const state = this.isSeed ? readBrokerState(files) : undefined;
@@ -225,7 +226,8 @@ export class EmbeddedBroker implements LocalBroker {
       return [members[0]!.key, ...users, ...readMemberKeys(folder)];
     };
     const options = { folder, key, plan, program, listen, previousPort, users, signal: this.#shutdown.signal };
-    const broker = await ClusterBroker.start({ ...options, locate: (member) => this.locate(member) }, this.log);
+    const locate = (member: BrokerCandidate) => this.locate(member);
+    const broker = await ClusterBroker.start({ ...options, shrinkStreams, locate }, this.log);
     const { port } = parseServerAddress(broker.server);
     if (state !== undefined && listen === undefined && port !== previousPort) {
       writeBrokerState(files, { ...state, mode: "moved", port });

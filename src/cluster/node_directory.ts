@@ -28,7 +28,7 @@ const RESULT_CHECK_INTERVAL_MS = 100;
 const MAX_RESULT_AGE_MS = 10_000;
 
 /** A node's report, with its state and replication lag. */
-export interface ListedNode extends Omit<NodeReport, "call" | "reached"> {
+export interface ListedNode extends Omit<NodeReport, "call" | "reached" | "durable"> {
   /** "silent" means that the node did not respond: it has crashed or cannot reach the broker. */
   readonly state: "runs" | "stopped" | "silent";
   /** The number of stream messages that the node has not applied, and the age of the oldest. */
@@ -67,11 +67,13 @@ async function pollNodes(
   ]);
   const lag = new LagCalculator(streams, states);
   const byName = nodes.toSorted((a, b) => a.name < b.name ? -1 : 1);
-  const listed = await Promise.all(byName.map(async ({ call: respondedTo, reached, ...node }): Promise<ListedNode> => ({
-    ...node,
-    state: respondedTo === call ? "runs" : respondedTo === null ? "stopped" : "silent",
-    behind: await lag.computeLag(reached ?? node.cursors),
-  })));
+  const listed = await Promise.all(
+    byName.map(async ({ call: respondedTo, reached, durable: _, ...node }): Promise<ListedNode> => ({
+      ...node,
+      state: respondedTo === call ? "runs" : respondedTo === null ? "stopped" : "silent",
+      behind: await lag.computeLag(reached ?? node.cursors),
+    })),
+  );
   return { call, nodes: listed };
 }
 

@@ -86,6 +86,8 @@ export interface NodeReport {
   readonly reached?: readonly number[] | undefined;
   /** The cursors of a node that has the problem `no_donor`. */
   readonly stranded?: readonly number[] | undefined;
+  /** Cursors that a power failure cannot take back. Absent after a slow or failed sync, and up to version 0.11. */
+  readonly durable?: readonly number[] | undefined;
   /** The version vector of each stopped shard, keyed by shard number. Older versions omit it. */
   readonly accepted?: Readonly<Record<string, VersionVector>> | undefined;
   /** The number of local changes that have not been replicated. */

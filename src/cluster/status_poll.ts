@@ -25,6 +25,8 @@ const ACCOMPANYING_SUFFIX = "-direct";
 /** A poll ends when no further node has responded for this long, plus twice the time of a request to the broker. */
 export const RESPONSE_TIMEOUT_MS = 3_000;
 const CHECK_INTERVAL_MS = 100;
+/** A slow disk must not make a node appear silent. */
+const SYNC_TIMEOUT_MS = 500;
 const DIGEST_DIGITS = 16;
 
 export const WAITING_POLL_PREFIX = "wait-";
@@ -36,6 +38,8 @@ interface RespondingNode extends ReportSource {
   readonly previousId?: string | undefined;
   /** Called for each poll of a command that waits for this node's cursors. */
   readonly onAwaited?: () => void;
+  /** Returns the committed cursors, even while a resync keeps the shards out of the status. */
+  readonly readCursors?: () => readonly number[] | undefined;
 }
 
 type DirectRegistry = Registry & Required<Pick<Registry, "put" | "onWrite">>;
@@ -56,6 +60,21 @@ function createReport(registry: Registry, node: ReportSource, pollId: string | n
   const report = buildReport(node, pollId);
   if (!supportsDirectPolls(registry)) return report;
   return { ...report, features: [...report.features ?? [], DIRECT_POLL_FEATURE] };
+}
+
+/** Syncs the database and returns the cursors that it had before, or undefined if that fails or takes too long. */
+export async function syncCursors(
+  { place, runtime, readCursors }: RespondingNode,
+  timeoutMs: number,
+): Promise<NodeReport["durable"]> {
+  let durable: NodeReport["durable"];
+  const sync = async () => {
+    const cursors = readCursors?.();
+    await runtime.createCommitSync?.(place.dbPath).makeDurable().then(() => durable = cursors);
+  };
+  const ended = sync().catch((error) => runtime.log.debug("cannot sync the cursors", { error: String(error) }));
+  await sleepUntilWoken(ended, (stop) => runtime.clock.sleep(timeoutMs, stop));
+  return durable;
 }
 
 /** Keeps this node in the directory and responds to status polls, until the signal is aborted. */
@@ -81,7 +100,9 @@ export async function respondToStatusPolls(registry: Registry, node: RespondingN
   const run = async () => {
     const isAwaited = pollId.startsWith(WAITING_POLL_PREFIX);
     if (isAwaited) node.onAwaited?.();
-    const report = createReport(registry, node, pollId);
+    const durable = await syncCursors(node, SYNC_TIMEOUT_MS);
+    if (node.signal.aborted) return;
+    const report = { ...createReport(registry, node, pollId), durable };
     entry.checkIdentity(report);
     // A power failure must not take back the cursors on which the command relies.
     if (isAwaited) await node.runtime.createCommitSync?.(node.place.dbPath).makeDurable();
@@ -155,9 +176,13 @@ class DirectoryEntry {
 }
 
 /** Marks this node as stopped, so that polls do not wait for it. */
-export async function reportStopped(registry: Registry, node: ReportSource): Promise<void> {
+export async function reportStopped(
+  registry: Registry,
+  node: ReportSource,
+  durable?: readonly number[],
+): Promise<void> {
   if (!supportsWatch(registry)) return;
-  const report = createReport(registry, node, null);
+  const report = { ...createReport(registry, node, null), durable };
   await Promise.all([
     // A distant node exits before it can update the directory, but this write needs no response.
     registry.put?.(getReportKey(report.id).name, JSON.stringify(report)),

@@ -40,6 +40,8 @@ export interface NatsBroker extends Broker {
   setServers(addresses: readonly string[]): void;
   /** Disconnects from the current server and connects to the next one. */
   reconnect(): Promise<void>;
+  /** Returns the size in bytes of one replica of all streams and buckets. */
+  measureStreams(): Promise<number>;
 }
 
 /**
@@ -113,6 +115,10 @@ async function openStreams(link: NatsLink, given: BrokerOptions, log: Log, main?
     streams,
     ...(hasDefaultSize ? { fitRetention: fit } : {}),
     registry,
+    measureStreams: async () => {
+      const all = await link.request(() => Array.fromAsync(manager.streams.list()));
+      return all.reduce((sum, { state }) => sum + state.bytes, 0);
+    },
     messenger: createMessenger(link, options.streamPrefix),
     handover: new NatsStore(link, { name: `${options.streamPrefix}-handover`, replicas }),
     blocks: new NatsStore(link, {

@@ -7,7 +7,7 @@ import { DEFAULT_VERIFY_EVERY_MS } from "../core/defaults.ts";
 import { requestCommit } from "../state/commit_request.ts";
 import type { Replication } from "../replication/replication.ts";
 import { type ListedNode, listNodes, listNodesCached } from "../cluster/node_directory.ts";
-import { reportStopped, respondToStatusPolls } from "../cluster/status_poll.ts";
+import { reportStopped, respondToStatusPolls, syncCursors } from "../cluster/status_poll.ts";
 import type { WakeSource } from "../core/task_runner.ts";
 import { removeAbandonedTempFiles } from "../snapshot/create.ts";
 import { expireTransfers } from "../snapshot/transfer/expiry.ts";
@@ -30,6 +30,7 @@ import { monitorSplits } from "../cluster/splits.ts";
 import { monitorDamage } from "./damage_monitor.ts";
 import { removeAbsentNodes } from "../cluster/absent_nodes.ts";
 import { assertInvariant } from "../core/errors.ts";
+import { releaseHistory } from "./history_release.ts";
 
 /** Apart from the wait for the backup, a shutdown must complete within two seconds. */
 const STOP_REPORT_TIMEOUT_MS = 200;
@@ -105,16 +106,20 @@ export class BackgroundTasks {
   async announceStop(): Promise<void> {
     if (this.broker === undefined) return;
     const { clock } = this.context.runtime;
-    const reported = reportStopped(this.broker.registry, { ...this.nodeContext, server: this.broker.server }).catch(
-      () => {},
-    );
+    const node = { ...this.nodeContext, server: this.broker.server };
+    // Without direct polls, no other report has durable cursors either.
+    const durable = this.broker.registry.put && await syncCursors(node, STOP_REPORT_TIMEOUT_MS / 2);
+    const reported = reportStopped(this.broker.registry, node, durable).catch(() => {});
     await Promise.race([reported, clock.sleep(STOP_REPORT_TIMEOUT_MS, new AbortController().signal)]);
   }
 
   private get nodeContext() {
     const { context } = this;
     const hasStore = this.plan.snapshots !== undefined;
-    return { ...context, dbPath: context.place.dbPath, hasStore, status: () => context.replication().status() };
+    const status = () => context.replication().status();
+    const readCursors = () =>
+      this.broker?.streams.map((_, shard) => context.replication().engine.applier.cursor(shard).sequence);
+    return { ...context, dbPath: context.place.dbPath, hasStore, status, readCursors };
   }
 
   private async run(broker: Broker, resync: Resync): Promise<void> {
@@ -122,7 +127,10 @@ export class BackgroundTasks {
     this.broker = broker;
     const noQuorum = context.problems.condition({ subject: "broker", message: NO_QUORUM_MESSAGE, level: "warn" });
     broker.onTrouble?.((reason) => reason === undefined ? noQuorum.clear() : noQuorum.raise(reason));
-    const node = this.nodeContext;
+    const makeRoom = async () => {
+      if (await broker.freeBytes?.() !== undefined) await releaseHistory(broker, context);
+    };
+    const node = { ...this.nodeContext, makeRoom };
     const settled = () => context.replication().waitUntilAcknowledged(context.signal);
     const hasRejoined = async () => {
       const { subscribers } = context.replication().link;

@@ -27,6 +27,7 @@ import { concatBytes } from "../wire/bytes.ts";
 import { decodeTableChanges } from "../wire/gap_repair_codec.ts";
 import type { OwnAccepted } from "./published_entries.ts";
 import { DivergedError, findTruncations, listRepeaters, readNewest, type RecoveryContext } from "./stream_recovery.ts";
+import { RELEASED_KEY } from "./history_release.ts";
 
 /** The time that the other nodes get to commit their cursors, and to move their ID counters past the lost rows. */
 const PEER_DELAY_MS = 2_000;
@@ -188,7 +189,8 @@ export class LostChanges {
     const { firstSequence, bytes, maxBytes, time = Infinity, maxAgeMs = 0 } = await stream.state();
     const hasOlderMessage = ((await stream.identity(firstSequence))?.time ?? Infinity) <= cursor.time;
     const isWithinLimits = time - this.history.time < maxAgeMs && (maxBytes < 0 || bytes < maxBytes / 2);
-    if (firstSequence <= 1 || hasOlderMessage || isWithinLimits) return firstSequence;
+    const isReleased = firstSequence <= ((await RELEASED_KEY.get(this.context.broker.registry))[shard] ?? 0);
+    if (firstSequence <= 1 || hasOlderMessage || (isWithinLimits && !isReleased)) return firstSequence;
     throw this.diverged("the cluster's later changes have expired");
   }
 

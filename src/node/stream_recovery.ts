@@ -18,7 +18,7 @@ import { dominates, readVersionVector, type VersionVector } from "../cluster/ver
 import { findRepublisher, type Republication, SPLITS_KEY } from "../cluster/splits.ts";
 import { findLaterChanges, readMessages } from "../replication/stream/read_ahead.ts";
 
-const REINITIALIZATIONS_KEY = jsonKey<Reinitializations>("beginnings", {});
+export const REINITIALIZATIONS_KEY = jsonKey<Reinitializations>("beginnings", {});
 /** For each start or reconnection of a node, the last sequence of each stream, the broker's time and `pendingAfter`. */
 const STARTS_KEY = jsonKey<readonly StreamEnd[][]>("starts", []);
 const MAX_STARTS = 200;

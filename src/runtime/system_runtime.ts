@@ -1,5 +1,6 @@
 /** Implements `Runtime` with the system's monotonic clock, random number generator and file system events. */
 import { randomBytes } from "node:crypto";
+import { getOrCreate } from "../core/maps.ts";
 import type { Clock, Log, Runtime } from "../core/runtime_interface.ts";
 import { FileCommitSync } from "./commit_sync.ts";
 import { watchDatabase } from "./file_watcher.ts";
@@ -10,12 +11,14 @@ export const systemClock: Clock = { now: () => performance.now(), sleep };
 
 /** Returns the runtime for a real process, which logs to `log`. */
 export function systemRuntime(log: Log): Runtime {
+  // Linux reports a failed write only once, so all callers must share the record of it.
+  const syncs = new Map<string, FileCommitSync>();
   return {
     log,
     random: { bytes: (length) => randomBytes(length) },
     clock: systemClock,
     watch: watchDatabase,
-    createCommitSync: (dbPath) => new FileCommitSync(dbPath),
+    createCommitSync: (dbPath) => getOrCreate(syncs, dbPath, () => new FileCommitSync(dbPath)),
     openTransactions,
     openings: watchFileOpens,
   };

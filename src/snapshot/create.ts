@@ -72,6 +72,8 @@ export interface SnapshotOptions {
   readonly companions?: Manifest["companions"];
   /** The snapshot consumes this clone instead of making one. */
   readonly clone?: TimedClone | undefined;
+  /** Frees disk space. It is called only if the snapshot may not fit. */
+  readonly makeRoom?: (() => Promise<void>) | undefined;
 }
 
 export interface SnapshotBlocks {
@@ -113,6 +115,7 @@ export async function createSnapshot(options: SnapshotOptions): Promise<Manifest
   const { node, journal, neededBytes } = await retryDatabase(() => readSourceInfo(paths), dbPath, runtime, signal);
   removeAbandonedTempFiles(paths);
   const { clone, failsIfBlocked } = options;
+  if (isShortOfSpace(paths.folder, neededBytes)) await options.makeRoom?.();
   if (clone === undefined) requireSpace(paths, neededBytes);
   await removeUnfinishedSnapshots(store, formatSnapshotId(new Date(Date.now() - ABANDONED_AFTER_MS), ""), signal);
   const earliest = await earliestIdTime(store, signal);
@@ -239,12 +242,18 @@ function readSourceInfo({ dbPath }: NodePlace): Pick<Manifest, "node" | "journal
   }
 }
 
+/** Unlike `requireSpace`, this allows for chunks that are stored on the same disk as the copy. */
+export function isShortOfSpace(folder: string, copyBytes: number): boolean {
+  return readFreeBytes(folder) < 2 * copyBytes + RESERVED_BYTES;
+}
+
 export function requireSpace({ dbPath, folder }: NodePlace, copyBytes: number): void {
   const [neededBytes, freeBytes] = [copyBytes + Math.min(copyBytes, RESERVED_BYTES), readFreeBytes(folder)];
   if (neededBytes <= freeBytes) return;
   throw new MarmotError(
     `Cannot create a snapshot of ${dbPath}: the disk is too full. A temporary copy and a reserve need ` +
-      `${formatBytes(neededBytes)}, and ${formatBytes(freeBytes)} are free. Free some space.`,
+      `${formatBytes(neededBytes)}, and ${formatBytes(freeBytes)} are free. Free some space. ` +
+      "A broker keeps the history that an offline node or the backup still needs; see `marmot nodes`.",
     EXIT.database,
   );
 }

@@ -98,7 +98,7 @@ export interface SnapshotRecord {
 export const NO_SNAPSHOT: SnapshotRecord = { time: 0, positions: [] };
 export const SNAPSHOT_KEY = jsonKey("snapshots", NO_SNAPSHOT);
 
-export interface SnapshotContext {
+export interface SnapshotContext extends Pick<SnapshotOptions, "makeRoom"> {
   readonly site?: SiteLayout;
   readonly dbPath: string;
   readonly runtime: Runtime;
@@ -346,9 +346,10 @@ export abstract class SnapshotScheduler<Context extends SnapshotContext = Snapsh
         const background = { ...runtime, log: redirectProgress(runtime.log, undefined) };
         const clockLeadMs = await measureClockLead(this.context.streams ?? [], runtime.log);
         const options = { dbPath, store, runtime: background, signal, isThrottled, unscheduled, skipped, clockLeadMs };
-        const { site, marker, blocks } = this.context;
+        const { site, marker, blocks, makeRoom } = this.context;
+        const parts = { site, marker, blocks, makeRoom };
         const followsGap = previous.isWanted;
-        const manifest = await createSnapshot({ ...options, site, marker, blocks, followsGap, isInNode: true });
+        const manifest = await createSnapshot({ ...options, ...parts, followsGap, isInNode: true });
         const record = await this.createRecord(manifest);
         // The schedule follows the nodes' clocks.
         return { manifest, known: { ...record, time: record.time + clockLeadMs } };

@@ -30,7 +30,7 @@ const TYPES: readonly [path: string, type: string, sections: readonly string[]][
 ];
 
 /** A node's report has these fields, but `ListedNode` omits them. */
-const OMITTED = ["call", "reached"];
+const OMITTED = ["call", "reached", "durable"];
 /** The status file has these fields, but `StatusReport` omits them. */
 const ONLY_IN_STATUS_FILE = ["pid", "onlyReaders", "lockedByCommand", "ended"];
 

@@ -20,7 +20,7 @@ import {
   type ClusterPlan,
   ClusterPlanStore,
 } from "../server/cluster_topology.ts";
-import { requireDiskSpace } from "./disk_space_check.ts";
+import { requireDiskSpace, type ShrinkableStreams } from "./disk_space_check.ts";
 import { renameDurably } from "../../runtime/atomic_file.ts";
 import { copyPeerRevocations } from "../gateway/revocation_sync.ts";
 import { excludeRevokedKeys } from "../server/authorized_keys.ts";
@@ -29,7 +29,7 @@ import { isStorageFormatSupported } from "../server/storage_format.ts";
 const CLUSTER_NAME = "marmot";
 const POLL_INTERVAL_MS = 200;
 
-export interface ClusterBrokerOptions extends Pick<ServerOptions, "folder" | "program" | "signal"> {
+export interface ClusterBrokerOptions extends ShrinkableStreams, Pick<ServerOptions, "folder" | "program" | "signal"> {
   /** This node's public nkey. */
   readonly key: string;
   readonly plan: ClusterPlan;
@@ -59,7 +59,9 @@ export class ClusterBroker {
     const { key, plan, program, previousPort, users, locate = ({ addresses }) => addresses } = options;
     const folder = new ClusterPlanStore(options.folder);
     // A broker that has a store already holds the streams and needs no extra space.
-    if (!existsSync(getBrokerFiles(folder.path).store)) await requireDiskSpace(options.folder, plan.bytes ?? 0);
+    if (!existsSync(getBrokerFiles(folder.path).store)) {
+      await requireDiskSpace(options.folder, plan.bytes ?? 0, options);
+    }
     await copyPeerRevocations(options.folder, plan, key, locate);
     const ports = await ensureFreePorts(folder, log);
     const others = plan.members.filter((member) => member.key !== key);

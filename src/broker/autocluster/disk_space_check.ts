@@ -21,10 +21,16 @@ export async function measureDirectorySize(folder: string): Promise<number> {
   return sizes.reduce((sum, size) => sum + size, 0);
 }
 
+export interface ShrinkableStreams {
+  /** Removes the history that nobody needs, and returns the remaining size of all streams if it is known. */
+  readonly shrinkStreams?: (() => Promise<number | undefined>) | undefined;
+}
+
 /** Throws if the directory's disk has too little free space to receive streams of the given size. */
-export async function requireDiskSpace(folder: string, bytes: number): Promise<void> {
+export async function requireDiskSpace(folder: string, bytes: number, options?: ShrinkableStreams): Promise<void> {
   const [free, needed] = [await readFreeBytes(folder), bytes * SPACE_FACTOR + HEADROOM_BYTES];
   if (free >= needed) return;
+  if (options?.shrinkStreams) return await requireDiskSpace(folder, await options.shrinkStreams() ?? bytes);
   const [freeMiB, neededMiB] = [Math.floor(free / MIB), Math.ceil(needed / MIB)];
   throw new Error(
     `the disk that holds ${folder} has ${freeMiB} MiB free, but the cluster's streams need ${neededMiB} MiB`,

@@ -39,6 +39,7 @@ import { omitDeparted } from "../gateway/departed_keys.ts";
 import { BrokerHandOver } from "./hand_over.ts";
 import { StoreDivergence } from "./store_divergence.ts";
 import type { BrokerIdentity } from "../gateway/address_exchange.ts";
+import type { ShrinkableStreams } from "./disk_space_check.ts";
 
 /** Polling covers lost change notifications. */
 const POLL_INTERVAL_MS = 5_000;
@@ -49,7 +50,7 @@ const REMOVAL_CHECK_INTERVAL_MS = 10_000;
 /** How long a switch of brokers tries only its target. */
 const SWITCH_TIMEOUT_MS = 5_000;
 
-export interface BrokerPeerOptions extends BrokerIdentity, Pick<ServerOptions, "program"> {
+export interface BrokerPeerOptions extends BrokerIdentity, ShrinkableStreams, Pick<ServerOptions, "program"> {
   /** Whether this node is willing to run a broker. */
   readonly isCandidate: boolean;
   /** How long a broker may be offline before it is replaced. */

@@ -40,7 +40,7 @@ import {
   updateTopology,
   withShrinkTo,
 } from "../server/cluster_topology.ts";
-import { measureDirectorySize } from "./disk_space_check.ts";
+import { measureDirectorySize, type ShrinkableStreams } from "./disk_space_check.ts";
 import type { LocalBroker } from "./local_broker.ts";
 import { mayRunBroker } from "./placement.ts";
 import { CLUSTER_SIZE, computeReplicaCount } from "../../nats/replica_count.ts";
@@ -64,7 +64,7 @@ const REJOIN_CHECK_INTERVAL_MS = 30_000;
 const ID_BYTES = 8;
 const SECRET_BYTES = 24;
 
-export interface ClusterSeedOptions extends Pick<ServerOptions, "folder" | "program"> {
+export interface ClusterSeedOptions extends ShrinkableStreams, Pick<ServerOptions, "folder" | "program"> {
   readonly signal: AbortSignal;
 }
 
@@ -210,7 +210,7 @@ export class ClusterSeed {
   }
 
   async #formCluster(others: readonly BrokerCandidate[], registry: Registry): Promise<void> {
-    const { folder, program } = this.options;
+    const { folder, program, shrinkStreams } = this.options;
     const { credentials, store } = getBrokerFiles(folder);
     const self = this.local.describe();
     const { key } = self;
@@ -235,7 +235,7 @@ export class ClusterSeed {
       this.#isStalePlanCleared = false;
       const published = await updateTopology(registry, (topology) => addPlan(topology, plan));
       if (published.cluster?.id !== plan.id) return this.#plans.clear();
-      newBroker = await ClusterBroker.start({ folder, key, plan, program, users: () => [] }, this.log);
+      newBroker = await ClusterBroker.start({ folder, key, plan, program, shrinkStreams, users: () => [] }, this.log);
       const deadline = this.#createDeadline(FORMATION_TIMEOUT_MS);
       const formed = [
         newBroker.waitUntilComplete(plan.members.length, deadline),

@@ -4,6 +4,7 @@ import { readFileSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { DatabaseSync } from "node:sqlite";
 import { test } from "node:test";
+import { RELEASED_KEY } from "../../../src/node/history_release.ts";
 import { openDatabase } from "../../../src/sqlite/driver/connection.ts";
 import { readConflicts } from "../../../src/sqlite/metadata/conflicts.ts";
 import { readStatus } from "../../../src/state/status.ts";
@@ -234,6 +235,22 @@ for (const cause of ["--no-heal", "later changes have expired", "the same IDs"])
     assert.deepEqual([server.read(REVIEWS), device.read(REVIEWS)], [["New good"], ["Lost good"]]);
   });
 }
+
+test("lost changes do not overwrite later ones whose history was removed for lack of space", async () => {
+  await using cluster = await DiskCluster.create(SCHEMA);
+  const [server, device] = [await cluster.add(), await cluster.add()];
+  const restore = await backUpServer(cluster);
+  await device.publish("UPDATE book SET price = 2 WHERE id = 1");
+  await restore();
+  await server.publish("UPDATE book SET price = 3 WHERE id = 1");
+  const readState = cluster.stream.state.bind(cluster.stream);
+  cluster.stream.state = async () => ({ ...await readState(), maxAgeMs: Infinity });
+  cluster.expireHistory();
+  await RELEASED_KEY.set(cluster.registry, { 0: cluster.stream.firstSequence });
+  await device.start();
+  await cluster.waitFor(() => device.node!.status().shards[0]?.stopped?.includes("later changes have expired"), true);
+  assert.deepEqual([server.read(BOOKS)[0], device.read(BOOKS)[0]], ["Emma 3 1", "Emma 2 1"]);
+});
 
 test("a device that loses the race to publish the lost changes does not blame the broker", async () => {
   await using cluster = await DiskCluster.create(`PRAGMA journal_mode = WAL; ${SCHEMA}`);

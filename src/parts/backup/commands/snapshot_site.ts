@@ -1,6 +1,6 @@
 /** `marmot snapshot`: stores all databases of a site as they were at one moment. */
 import { openBlockBackup } from "../snapshot/block_backup.ts";
-import { createSnapshot, measureClockLead, type TimedClone } from "../../../snapshot/create.ts";
+import { createSnapshot, isShortOfSpace, measureClockLead, type TimedClone } from "../../../snapshot/create.ts";
 import { cloneSite } from "../snapshot/site_clones.ts";
 import { SiteMarker } from "../snapshot/site_mark.ts";
 import { ChannelClient } from "../../../channel/client.ts";
@@ -16,6 +16,11 @@ import { connectIfRunning, requireStoreWriter } from "./store_writer.ts";
 import { forSiteWithUploads } from "./with_uploads.ts";
 import { describeOmissions } from "../../../snapshot/manifest.ts";
 import { disconnectOnExit } from "../../../nats/disposal.ts";
+import { statSync } from "node:fs";
+import { ClusterPlanStore } from "../../../broker/server/cluster_topology.ts";
+import { getBrokerFiles, hasStreams } from "../../../broker/server/files.ts";
+import type { Broker } from "../../../core/broker_interface.ts";
+import { releaseHistory } from "../../../node/history_release.ts";
 
 /** A long job on another node must not prevent a backup. */
 const LEASE_TIMEOUT_MS = 30_000;
@@ -43,6 +48,7 @@ async function snapshot(context: CommandContext, takeOver: boolean, moment: Mome
   const broker = await connectIfRunning(context);
   await using _connection = disconnectOnExit(broker);
   const clockLeadMs = moment.clockLeadMs ??= await measureClockLead(broker?.streams ?? [], runtime.log);
+  if (broker !== undefined && moment.clones === undefined) await makeRoom(broker, context);
   const clone = (moment.clones ??= await cloneUnderLease(context)).get(findDatabase(dbPath, false).dbPath);
   const marker = broker && new SiteMarker(broker, runtime.log);
   const blocks = openBlockBackup(store, broker, context);
@@ -52,6 +58,15 @@ async function snapshot(context: CommandContext, takeOver: boolean, moment: Mome
   const lines = [summary, ...describeOmissions(manifest)];
   if (manifest.missingBlocks) lines.push("It lacks some uploads. Start the nodes that have them, and try again.");
   return { text: lines.join("\n"), json: manifest, exitCode: manifest.missingBlocks ? EXIT.incomplete : EXIT.ok };
+}
+
+/** Runs before the lease is taken, so that writes do not wait for it. */
+async function makeRoom(broker: Broker, context: CommandContext): Promise<void> {
+  const { site } = context;
+  const { folder } = findDatabase(site.main, false);
+  const bytes = selectStarted(site).reduce((sum, { dbPath }) => sum + statSync(dbPath).size, statSync(site.main).size);
+  const isLocal = await Promise.all([folder, new ClusterPlanStore(folder).path].map(getBrokerFiles).map(hasStreams));
+  if (isLocal.includes(true) && isShortOfSpace(folder, bytes)) await releaseHistory(broker, context);
 }
 
 /**
