@@ -50,12 +50,18 @@ import { DELETE_ACTIONS_KEY } from "../sqlite/metadata/deleted_parents.ts";
 import { usesLegacyNames } from "../sqlite/catalog/name_rules.ts";
 import {
   areMirrorsEnabled,
+  isCovered,
   MIRROR_SETTINGS,
   type MirrorSetting,
   readVirtualTables,
 } from "../sqlite/mirror/virtual_tables.ts";
 import type { Problems } from "../core/problems.ts";
-import { ALL_NAMES_FEATURE, TRIGGERED_TABLES_FEATURE, VIRTUAL_TABLES_FEATURE } from "./node_report.ts";
+import {
+  ALL_NAMES_FEATURE,
+  COMPUTED_INDEXES_FEATURE,
+  TRIGGERED_TABLES_FEATURE,
+  VIRTUAL_TABLES_FEATURE,
+} from "./node_report.ts";
 import { type FollowingNode, SettingsFollower, type SwitchRequest } from "./settings_follower.ts";
 import { NODES_KEY } from "./status_poll.ts";
 import { followTablePatterns, type PatternRole } from "./table_patterns.ts";
@@ -75,6 +81,7 @@ const MAX_LISTED_TABLES = 5;
 const MIRROR_REQUESTS: Record<MirrorSetting, Omit<SwitchRequest, "isNeeded">> = {
   virtualTables: { feature: VIRTUAL_TABLES_FEATURE, subject: "virtual tables" },
   triggeredTables: { feature: TRIGGERED_TABLES_FEATURE, subject: "indexes that triggers fill" },
+  computedIndexes: { feature: COMPUTED_INDEXES_FEATURE, subject: "indexes that need the application's functions" },
 };
 
 const CLONE_ADVICE = "Create this node's database from a member's with `marmot clone`";
@@ -110,6 +117,8 @@ interface ClusterEntry {
   readonly virtualTables?: true | undefined;
   /** True if that includes the virtual tables that triggers fill. It is never unset. */
   readonly triggeredTables?: true | undefined;
+  /** True if it includes those that triggers fill with the application's functions. It is never unset. */
+  readonly computedIndexes?: true | undefined;
   /** True if the tables that version 0.7 excludes by name are replicated. It is never unset. */
   readonly allNames?: true | undefined;
   /** True if that was so from the start, so that `rows` covers them. */
@@ -396,11 +405,11 @@ export class Membership {
     }
     for (const setting of MIRROR_SETTINGS) {
       const hasMirrors = await retryDatabase(() => areMirrorsEnabled(db, setting));
-      const isRequested = hasMirrors || (options.virtualTables && options[setting]);
-      const isNeeded = () =>
-        readVirtualTables(db).supported.some(({ filledFrom }) =>
-          (filledFrom.length > 0) === (setting === "triggeredTables")
-        );
+      const isRequested = hasMirrors ||
+        (setting === "computedIndexes"
+          ? (options.virtualTables || cluster.virtualTables) && !cluster.triggeredTables
+          : options.virtualTables && options[setting]);
+      const isNeeded = () => readVirtualTables(db).supported.some((table) => isCovered(db, table, setting));
       const enable = () => void (hasMirrors || node.engine.requestMirrors(setting));
       followSwitch(setting, enable, isRequested ? { ...MIRROR_REQUESTS[setting], isNeeded } : undefined);
     }
@@ -453,6 +462,7 @@ export class Membership {
       rows,
       inStreams: backfill || isEmpty(rows),
       virtualTables: this.options.virtualTables || this.initialSettings.virtualTables,
+      computedIndexes: this.options.virtualTables || this.initialSettings.virtualTables,
       triggeredTables: this.options.virtualTables && this.options.triggeredTables || undefined,
       schema: chooseSchemaSetting(
         { schema, defaultSchema, shards, hasMigrationTool: this.hasMigrationTool },

@@ -23,6 +23,7 @@ export const VERSION_6_FEATURE = "messages-6";
 export const VERSION_7_FEATURE = "messages-7";
 export const VIRTUAL_TABLES_FEATURE = "virtual-tables";
 export const TRIGGERED_TABLES_FEATURE = "triggered-tables";
+export const COMPUTED_INDEXES_FEATURE = "computed-indexes";
 export const ALL_NAMES_FEATURE = "all-names";
 export const FILES_2_FEATURE = "files-2";
 export const SURVIVOR_FEATURE = "shrink-survivor";
@@ -54,6 +55,7 @@ const FEATURES = [
   ID_ORIGINS_FEATURE,
   STORE_REPORT_FEATURE,
   EXPIRY_FEATURE,
+  COMPUTED_INDEXES_FEATURE,
 ];
 /** Limits the size of a report. Changes to further tables stay parked on nodes that never had them. */
 const MAX_DROPPED_TABLES = 100;

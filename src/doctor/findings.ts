@@ -73,6 +73,7 @@ const ADVICE = {
     title: (count) => `${tables(count)} with changes that have not reached all nodes`,
     consequence: "The application sees different data on each node.",
     remedy: (command) =>
+      "For a function that only the application has, see the warning about triggers and indexes. " +
       "Wait if a migration is running. With local schemas, run it on every node. With a replicated schema, run " +
       `this on the node that has the right schema and rows: ${command("schema")} --decide`,
   },
@@ -273,7 +274,9 @@ const ADVICE = {
     severity: "warning",
     title: (count) => `Triggers or indexes need the application in ${tables(count)}`,
     consequence: "Marmot cannot write to these tables, so changes from other nodes are parked and never appear.",
-    remedy: () => "Rewrite the trigger, index or generated column with built-in functions, or use --exclude TABLE.",
+    remedy: () =>
+      "If the triggers fill an R-tree or a full-text table with its own content, start Marmot with --virtual-tables. " +
+      "Otherwise, rewrite the trigger, index or generated column with built-in functions, or use --exclude TABLE.",
   },
   unindexed_tables: {
     severity: "warning",

@@ -20,6 +20,7 @@ import { larger } from "../metadata/id_origins.ts";
 import { IdSequences, isAutoincrement, raiseHighestId, readNextIds } from "../metadata/id_partitions.ts";
 import { MANAGED_ID_LIMIT } from "../metadata/id_triggers.ts";
 import { readPendingMigration } from "../metadata/pending_migration.ts";
+import { readMirroredTables } from "../mirror/virtual_tables.ts";
 import { hasKeyInSql } from "./image_file.ts";
 import { LocalEffects, rebuildIndexes } from "./local_effects.ts";
 
@@ -103,7 +104,7 @@ export class IdMoves {
       if (captured === undefined || !captured.columns.map(fold).includes(column)) continue;
       // If the file is rolled back, a message with the new ID must not acknowledge an entry with the old one.
       const updated = db.prepare(
-        `UPDATE main.${id(logName(target))} SET ${id(valueColumn(column))} = ${newIdSql(valueColumn(column))},
+        `UPDATE main.${id(logName(target))} AS t SET ${id(valueColumn(column))} = ${newIdSql(valueColumn(column))},
         stamp = random() FROM ${MOVES} WHERE marmot_from = ${id(valueColumn(column))}`,
       ).run();
       if (updated > 0) this.written.add(captured);
@@ -141,6 +142,12 @@ export class IdMoves {
         const isListed = found.some(([table, listed]) => table === from && listed === column);
         if (column !== undefined && !isListed && !isGenerated) found.push([from, column]);
       }
+    }
+    // No trigger moves the rows of a mirrored index, so its rowid follows like a foreign key.
+    const isMoved = ([table, column]: readonly [string, string | undefined]) =>
+      (table === fold(name) && column === "rowid") || found.some((one) => one[0] === table && one[1] === column);
+    for (const index of readMirroredTables(this.db).filter(({ rowidFrom }) => rowidFrom.some(isMoved))) {
+      found.push([index.mirror, "rowid"], [fold(index.name), index.family === "fts3" ? "docid" : fold(index.key)]);
     }
     return found;
   }
@@ -181,7 +188,7 @@ export class IdMoves {
 
 /** A reference can have another storage class than the ID, and an entry must keep that of its row. */
 function newIdSql(column: string): string {
-  return `CASE typeof(${
+  return `CASE typeof(t.${
     id(column)
   }) WHEN 'text' THEN '' || marmot_to WHEN 'real' THEN 1.0 * marmot_to ELSE marmot_to END`;
 }

@@ -109,7 +109,7 @@ import {
   type MirrorRequest,
   storeMirrorSettings,
 } from "../mirror/install_mirrors.ts";
-import { areMirrorsEnabled, explainVirtualTables } from "../mirror/virtual_tables.ts";
+import { areMirrorsEnabled, explainVirtualTables, MIRROR_SETTINGS } from "../mirror/virtual_tables.ts";
 import {
   describeCapturedShapes,
   dropUndoTriggers,
@@ -215,8 +215,8 @@ function chooseKeylessMode(db: Database, { keylessTables, rowidTables }: Install
 /** Returns true if `next` asks for the same installation as `first`, given that only these settings can change. */
 function canContinue(first: InstallRequest, next: InstallRequest): boolean {
   return next.change === undefined && next.undo === first.undo && next.mergePolicy === first.mergePolicy &&
-    next.keylessTables === first.keylessTables && next.virtualTables === first.virtualTables &&
-    next.triggeredTables === first.triggeredTables && next.allNames === first.allNames;
+    next.keylessTables === first.keylessTables && next.allNames === first.allNames &&
+    MIRROR_SETTINGS.every((setting) => next[setting] === first[setting]);
 }
 
 function readRequestedSchema(db: Database, request: InstallRequest): Schema {

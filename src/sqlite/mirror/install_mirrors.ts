@@ -7,6 +7,7 @@ import { MirrorTable } from "./mirror_table.ts";
 import {
   areMirrorsEnabled,
   explainExclusion,
+  isCovered,
   MIRROR_SETTING_KEYS,
   MIRROR_SETTINGS,
   type MirrorSetting,
@@ -34,7 +35,7 @@ export function installMirrors(db: Database, patterns: TablePatterns, request: M
   const tables = db.prepare("SELECT name FROM main.sqlite_schema WHERE type = 'table'").all().map(String);
   const unused = new Set(tables.filter(isMirror));
   for (const table of readVirtualTables(db).supported) {
-    if (table.filledFrom.length > 0 && !isEnabled("triggeredTables")) continue;
+    if (!MIRROR_SETTINGS.some((setting) => isEnabled(setting) && isCovered(db, table, setting))) continue;
     if (unused.delete(table.mirror)) new MirrorTable(db, table).dropTriggers();
     else if (explainExclusion(table, patterns) === undefined) new MirrorTable(db, table).create();
   }

@@ -8,6 +8,7 @@ import { tokenize } from "../catalog/sql_scanner.ts";
 import { isStatementRejected, openDatabase } from "../driver/connection.ts";
 import { fold, id } from "../driver/quote.ts";
 import { MIRRORS_METADATA_KEY } from "../metadata/restored_settings.ts";
+import { findRowidSource, needsApplication } from "./index_triggers.ts";
 
 export const NO_ROWS_REASON = "it is a virtual table that stores no rows";
 const DISABLED_REASON = "it is a virtual table; `marmot serve` or --virtual-tables replicates it";
@@ -16,10 +17,15 @@ export const TRIGGERED_REASON = "it is a virtual table that triggers write on ea
 /**
  * The cluster's settings, with the metadata keys that record them. "triggeredTables" adds the tables that triggers fill.
  * It is meant for clusters with the write lease: without it, nodes would give one rowid to different rows.
+ * "computedIndexes" adds only those whose triggers Marmot cannot run, so that no other node could fill them.
  */
-export const MIRROR_SETTING_KEYS = { virtualTables: MIRRORS_METADATA_KEY, triggeredTables: "triggered virtual tables" };
+export const MIRROR_SETTING_KEYS = {
+  virtualTables: MIRRORS_METADATA_KEY,
+  triggeredTables: "triggered virtual tables",
+  computedIndexes: "computed indexes",
+};
 export type MirrorSetting = keyof typeof MIRROR_SETTING_KEYS;
-export const MIRROR_SETTINGS: readonly MirrorSetting[] = ["virtualTables", "triggeredTables"];
+export const MIRROR_SETTINGS: readonly MirrorSetting[] = ["virtualTables", "triggeredTables", "computedIndexes"];
 
 /** A statement of an application's trigger on `table`. */
 interface TriggerStep {
@@ -50,10 +56,18 @@ export interface VirtualTable {
   readonly mirror: string;
   /** The tables and views whose triggers insert into it. */
   readonly filledFrom: readonly string[];
+  /** The columns that those triggers copy into its rowid, with their tables. The names are case-folded. */
+  readonly rowidFrom: readonly (readonly [table: string, column: string | undefined])[];
 }
 
 export function areMirrorsEnabled(db: Database, setting: MirrorSetting = "virtualTables"): boolean {
   return hasInternalTables(db) && readMetadata(db, MIRROR_SETTING_KEYS[setting]) !== undefined;
+}
+
+/** Returns true if a setting gives the table a mirror. */
+export function isCovered(db: Database, { name, filledFrom }: VirtualTable, setting: MirrorSetting): boolean {
+  if (filledFrom.length === 0) return setting === "virtualTables";
+  return setting === "triggeredTables" || (setting === "computedIndexes" && needsApplication(db, name));
 }
 
 /** Divides the virtual tables into those that can have a mirror and the others. */
@@ -90,9 +104,8 @@ export function explainVirtualTables(
     const isSame = ({ name }: { readonly name: string }) => name === table.name;
     const virtual = supported.find(isSame);
     if (virtual === undefined) return unsupported.find(isSame) ?? table;
-    if (virtual.filledFrom.length > 0 && !areMirrorsEnabled(db, "triggeredTables")) {
-      return { name: table.name, reason: TRIGGERED_REASON };
-    }
+    const hasSetting = MIRROR_SETTINGS.some((one) => areMirrorsEnabled(db, one) && isCovered(db, virtual, one));
+    if (virtual.filledFrom.length > 0 && !hasSetting) return { name: table.name, reason: TRIGGERED_REASON };
     const reason = explainExclusion(virtual, patterns) ?? (isEnabled ? undefined : DISABLED_REASON);
     return reason === undefined ? [] : { name: table.name, reason };
   });
@@ -113,7 +126,8 @@ function describeTable(name: string, sql: string, triggerSteps: readonly Trigger
   if (VIEW_MODULES.includes(module)) return { name, reason: NO_ROWS_REASON };
   if (family === undefined) return skip(`of the module ${module}; only FTS3, FTS4, FTS5 and R-tree tables replicate`);
   const options = new Map(tokens.flatMap((token, i) => token === "=" ? [[tokens[i - 1]!, tokens[i + 1]!]] : []));
-  const filledFrom = triggerSteps.filter(({ tokens }) => insertsInto(tokens, fold(name))).map(({ table }) => table);
+  const inserts = triggerSteps.filter(({ tokens }) => insertsInto(tokens, fold(name)));
+  const filledFrom = inserts.map(({ table }) => table);
   if (options.has("content") && filledFrom.length > 0) {
     if (options.get("content") !== "") return { name, reason: TRIGGERED_REASON };
     return skip("without content; its triggers run on each node, but other writes to it stay on their node");
@@ -128,7 +142,18 @@ function describeTable(name: string, sql: string, triggerSteps: readonly Trigger
     if (layout.source.columns.length !== layout.columns.length) return skip("that does not store all its columns");
     if (layout.columns.some((column) => fold(column) === "rowid")) return skip("with a column named rowid");
     const digest = createHash("sha256").update(JSON.stringify(layout.columns.map(fold))).digest("hex");
-    return { name, sql, family, options, filledFrom, ...layout, mirror: formatMirrorName(fold(name), digest) };
+    const rtreeKey = family === "rtree" ? fold(layout.key) : undefined;
+    const rowidFrom = inserts.map(({ table, tokens }) => [fold(table), findRowidSource(tokens, rtreeKey)] as const);
+    return {
+      name,
+      sql,
+      family,
+      options,
+      filledFrom,
+      rowidFrom,
+      ...layout,
+      mirror: formatMirrorName(fold(name), digest),
+    };
   } catch (error) {
     if (!isStatementRejected(error)) throw error;
     return skip(`that needs an extension of the application (${error.message})`);

@@ -12,6 +12,7 @@ import { createRecordingLog } from "../../harness/recording_log.ts";
 import { waitUntil } from "../../harness/cluster.ts";
 import { corePair } from "../../harness/core_pair.ts";
 import { type MemoryCluster, memoryCluster, type MemoryMember } from "../../harness/memory_cluster.ts";
+import { startMigratingCluster } from "../../harness/migrating_cluster.ts";
 import { Random } from "../../harness/random.ts";
 import { FIRST_SEED } from "../../harness/seeds.ts";
 
@@ -204,6 +205,54 @@ test("triggers maintain their index on each node until one node asks to replicat
   await a.stop();
   await a.start({ virtualTables: true, triggeredTables: true });
   await waitForValue([a, b], TITLES, "1 old, 2 older, 3 new, 9 local");
+});
+
+const PLACES = `CREATE TABLE place(id INTEGER PRIMARY KEY, x);
+  CREATE VIRTUAL TABLE box USING rtree(id, west, east); CREATE VIRTUAL TABLE words USING fts5(x);
+  CREATE VIRTUAL TABLE terms USING fts4(x);
+  CREATE TRIGGER listed AFTER INSERT ON place BEGIN INSERT INTO terms(docid, x) SELECT NEW.rowid, easting(NEW.x); END;
+  CREATE TRIGGER unlisted AFTER DELETE ON place BEGIN DELETE FROM terms WHERE docid = OLD.id; END;
+  CREATE TRIGGER boxed AFTER INSERT ON place WHEN easting(NEW.x) NOTNULL
+    BEGIN INSERT OR REPLACE INTO box VALUES (NEW.id, NEW.x, NEW.x); END;
+  CREATE TRIGGER named AFTER INSERT ON place BEGIN INSERT INTO words(rowid, x) VALUES (NEW.id, easting(NEW.x)); END;
+  CREATE TRIGGER gone AFTER DELETE ON place
+    BEGIN DELETE FROM box WHERE id = OLD.id; DELETE FROM words WHERE rowid = OLD.id; END;`;
+const INDEXED_PLACES = `SELECT count(*) || ' ' || sum(west = place.x AND words.x = place.x AND terms.x = place.x)
+  FROM place FULL JOIN box USING (id) FULL JOIN words ON words.rowid = place.id
+  FULL JOIN terms ON docid = place.id`;
+
+function insertPlaces({ app }: Pick<MemoryMember, "app">, first: number, count: number): void {
+  app.function("easting", (x) => x);
+  app.exec(
+    `WITH n(i) AS (SELECT ${first} UNION ALL SELECT i + 1 FROM n LIMIT ${count}) INSERT INTO place(x) SELECT i FROM n`,
+  );
+}
+
+test("only the indexes whose triggers need the application get a mirror, which releases parked rows", async () => {
+  await using cluster = await memoryCluster();
+  const [a, b] = await startPair(cluster, PLACES + PAGES + indexPages(), { virtualTables: false });
+  insertPlaces(a, 10, 3);
+  await waitForValue([b], "SELECT count(*) > 0 FROM __marmot__parked", 1);
+  await a.stop();
+  await a.start({ virtualTables: true });
+  await waitForValue([a, b], INDEXED_PLACES, "3 3");
+  insertPlaces(b, 20, 2);
+  b.app.exec("DELETE FROM place WHERE x = 10");
+  await waitForValue([a, b], INDEXED_PLACES, "4 4");
+  await waitForValue([a, b], MIRRORS, 3);
+});
+
+test("the rows of a mirrored index follow renumbered rows", async () => {
+  await using cluster = await startMigratingCluster(PLACES, [], { usesLease: false, journal: "DELETE" });
+  const [a, offline, stopped] = cluster.nodes;
+  offline.setOffline(true);
+  await stopped.stop();
+  for (const [i, node] of [a, offline, stopped].entries()) insertPlaces(node, 1_000 * i, 300);
+  offline.setOffline(false);
+  await stopped.start();
+  const isIndexed = () => cluster.nodes.every((node) => node.column(INDEXED_PLACES)[0] === "900 900");
+  await cluster.until("every place has its own index rows", isIndexed);
+  assert.ok(cluster.nodes.some(({ events }) => events.includes("rows_renumbered")));
 });
 
 test("the index of an excluded table stays local, and doctor names the filled indexes that can diverge", async () => {
