@@ -289,6 +289,36 @@ for (const timing of ["at once", "in turn", "offline"]) {
     }, false));
 }
 
+for (const hasHistory of [false, true]) {
+  test(`every kind of UNIQUE index keeps a seed's ID, with ${hasHistory ? "replicated" : "local"} schemas`, () =>
+    runHistory(1, async (history, a, b) => {
+      const indexes = ["(lower(name))", "(name) WHERE created NOT NULL", "(name COLLATE NOCASE)", "(parent, name)"];
+      history.disconnect(b);
+      for (const node of new Set([a, b, ...hasHistory ? [] : history.cluster.nodes])) {
+        const seeds = indexes.map((index, i) => `
+          CREATE TABLE IF NOT EXISTS seed${i}(id INTEGER PRIMARY KEY AUTOINCREMENT, parent REFERENCES seed0, name, created);
+          CREATE UNIQUE INDEX IF NOT EXISTS by_name${i} ON seed${i}${index};
+          INSERT OR IGNORE INTO seed${i} VALUES (1, 1, '${
+          i === 2 && node === b ? "Admin" : "admin"
+        }', '${node.name}');`);
+        // These rows share a UNIQUE value only until the sale has moved.
+        history.write(
+          node,
+          `${seeds.join("")}
+          CREATE TABLE IF NOT EXISTS item(id INTEGER PRIMARY KEY, sale REFERENCES sale, place, name, UNIQUE(sale, place));
+          CREATE TABLE IF NOT EXISTS sale(id INTEGER PRIMARY KEY, shop, name, UNIQUE(id, shop));
+          INSERT INTO sale(shop, name) VALUES (1, '${node.name}');
+          INSERT INTO item(sale, place, name) VALUES (last_insert_rowid(), 1, '${node.name}')`,
+        );
+      }
+      await history.cluster.run(5_000);
+      await history.assertResults([
+        ...indexes.map((_, i) => `SELECT id, parent, lower(name) FROM seed${i}`),
+        "SELECT sale.name AS sold, item.name FROM item FULL JOIN sale ON sale.id = sale",
+      ]);
+    }, hasHistory));
+}
+
 /** Creates tables on first use, with seeds and a sale that differ between nodes only in times and random values. */
 function firstSaleSql(n: number): string {
   const time = `'2027-01-01 10:0${n}'`;

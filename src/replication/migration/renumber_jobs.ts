@@ -112,8 +112,10 @@ function addRivals({ rivals, own }: TableRivals, table: Table, rows: TableChange
       const versions = mayBeSeed ? { columns, rows: new Set<string>() } : undefined;
       rivals.set(rowId, { origin, stamp: change.stamp, values, versions });
     }
-    const versions = rivals.get(rowId)?.versions;
-    versions?.rows.add(serializeKey(versions.columns.map((column) => change.values[indexes[column]!] ?? null), []));
+    const rival = rivals.get(rowId);
+    if (rival?.versions === undefined) continue;
+    const latest = rival.latest = indexes.map((index) => copyValue(change.values[index] ?? null));
+    rival.versions.rows.add(serializeKey(rival.versions.columns.map((column) => latest[column]!), []));
   }
 }
 

@@ -169,8 +169,8 @@ class MigrationPlanner {
     if (parseTable(sql).columns.values().some(({ tokens }) => tokens.includes("autoincrement"))) {
       // Keep the AUTOINCREMENT counter so that no ID is reused.
       scratch.execute(
-        `DELETE FROM sqlite_sequence WHERE name = ${quoteString(copy)}`,
-        `UPDATE sqlite_sequence SET name = ${quoteString(copy)} WHERE name = ${quoteString(name)}`,
+        `DELETE FROM main.sqlite_sequence WHERE name = ${quoteString(copy)}`,
+        `UPDATE main.sqlite_sequence SET name = ${quoteString(copy)} WHERE name = ${quoteString(name)}`,
       );
     }
     // Without this pragma, the rename fails if a view refers to the table, and foreign keys follow the old table.

@@ -20,6 +20,7 @@ import { countRows } from "./row_difference.ts";
 import {
   createRecordTest,
   listCollisions,
+  listDisplacingSeeds,
   readDeletedInserts,
   readPendingInserts,
   readRivals,
@@ -186,7 +187,9 @@ export class IdAlignment {
     const isGenerated = (one: bigint) => one > (ownLastId ?? one) && (isNewTable || one === 1n || hasId(one - 1n));
     this.unmanaged.set(table, ids.filter(isGenerated));
     const isSeed = (one: bigint) => isNewTable && isSameRecord(rows.get(one)!, rivals.get(one)!);
-    return ids.filter((one) => rivals.has(one) && !isSeed(one));
+    const colliding = ids.filter((one) => rivals.has(one) && !isSeed(one));
+    const displacing = new Set(isNewTable ? listDisplacingSeeds(db, this.installed, table, colliding, rivals) : []);
+    return colliding.filter((one) => !displacing.has(one));
   }
 
   /**

@@ -6,9 +6,12 @@ import type { Database } from "../../core/database_interface.ts";
 import { MAX_ID_BLOCK } from "../../core/defaults.ts";
 import { OP_DELETE, OP_INSERT, type SqlValue } from "../../wire/change.ts";
 import { areSeparateInserts, type IdOrigin, isSameStamp, unmarkStamp } from "../../wire/id_origin.ts";
-import { serializeKey } from "../../wire/row_key.ts";
+import { canonicalKey, serializeKey } from "../../wire/row_key.ts";
 import type { Table } from "../catalog/introspect.ts";
+import { RowFinder } from "../catalog/table_reader.ts";
+import { UniqueProbe } from "../catalog/unique_probe.ts";
 import { IS_ENTRY, logName, valueColumn } from "../changelog/triggers.ts";
+import { unlessRejected } from "../driver/connection.ts";
 import { fold, id } from "../driver/quote.ts";
 import { exactColumns, readExact, type TextEncoding } from "../driver/values.ts";
 import type { InstalledState } from "../install/installed_state.ts";
@@ -27,6 +30,8 @@ export interface Rival {
   readonly stamp?: bigint | undefined;
   /** If either row may be a seed, each version of this one, serialized in the local `columns` that its insert had. */
   readonly versions?: { readonly columns: readonly number[]; readonly rows: Set<string> } | undefined;
+  /** The last of those versions. */
+  latest?: readonly SqlValue[];
 }
 
 export interface PendingInsert {
@@ -117,6 +122,10 @@ export function listCollisions(
     const rowId = values[table.keyIndexes[0]!] as bigint;
     if (isSameRecord(values, rivals.get(rowId)!)) colliding.delete(rowId);
   }
+  const seeds = [...colliding].filter((one) =>
+    isNewTable || [inserts, rivals].some((rows) => rows.get(one)!.origin === "initial")
+  );
+  for (const rowId of listDisplacingSeeds(db, installed, table, seeds, rivals)) colliding.delete(rowId);
   const selectRow = db.prepare(`SELECT 1 FROM main.${id(table.name)} WHERE ${id(table.key[0]!)} = ?`);
   const isOwn = (one: bigint) => inserts.has(one);
   const isNewRival = (one: bigint) => (isOwn(one) || selectRow.get(one) === undefined) && findRivals([one]).has(one);
@@ -142,6 +151,37 @@ function findNeededBlock(
     if (first / BigInt(block) !== last / BigInt(block)) longest = Math.max(longest, Number(last - first) + 1);
   }
   return longest === 0 ? 0 : chooseLargerBlock(longest, block);
+}
+
+/**
+ * Returns the rows of a new table that would displace their rivals if they moved, through any kind of UNIQUE index. Their
+ * IDs would then vanish, and orphan the rivals' children. Call it again after the rows' parents have moved.
+ */
+export function listDisplacingSeeds(
+  db: Database,
+  { schema: { encoding } }: InstalledState,
+  table: Table,
+  ids: readonly bigint[],
+  rivals: ReadonlyMap<bigint, Rival>,
+): bigint[] {
+  if (ids.length === 0 || table.uniques.length === 0) return [];
+  // A definition that needs the application's functions cannot be evaluated here.
+  const probe = unlessRejected(() => new UniqueProbe(db, table, { withStubs: (compile) => compile() }, encoding));
+  if (probe === undefined) return [];
+  const finder = new RowFinder(db, table, encoding);
+  const listUniqueKeys = (row: readonly SqlValue[]) =>
+    new Set(
+      probe.uniqueValues(row).flatMap((values, index) => {
+        const collations = table.uniques[index]!.terms.map(({ collation }) => collation);
+        return values === undefined || values.includes(null) ? [] : `${index} ${canonicalKey(values, collations)}`;
+      }),
+    );
+  return ids.filter((rowId) => {
+    const { stamp, values, latest } = rivals.get(rowId)!;
+    const rival = stamp === undefined ? values : latest;
+    const moved = finder.read([rowId])?.with(table.keyIndexes[0]!, rowId + 1n);
+    return rival !== undefined && moved !== undefined && !listUniqueKeys(moved).isDisjointFrom(listUniqueKeys(rival));
+  });
 }
 
 /** Rows with a common UNIQUE value are one record, unless it includes a reference, which may be about to move. */
