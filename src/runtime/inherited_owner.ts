@@ -5,7 +5,7 @@
  * and changed through its descriptor. That needs Linux and its C library; elsewhere, the entries stay root's.
  */
 import { Buffer } from "node:buffer";
-import { chownSync, readdirSync, statSync } from "node:fs";
+import { chownSync, readdirSync, readFileSync, statSync } from "node:fs";
 import { basename, dirname } from "node:path";
 import process from "node:process";
 import { setInterval } from "node:timers";
@@ -15,6 +15,8 @@ import { loadCLibrary, O_CLOEXEC } from "./libc.ts";
 /** Closing any other kind of descriptor would release SQLite's locks on the file. */
 const O_PATH = 0o10000000;
 const O_NOFOLLOW = process.arch === "arm64" ? 0o100000 : 0o400000;
+/** CAP_CHOWN, CAP_DAC_OVERRIDE and CAP_FOWNER. Without the last two, root could not use what it has given away. */
+const NEEDED_CAPABILITIES = 0b1011n;
 const FILE_TIME_PRECISION_MS = 1_000;
 const SWEEP_INTERVAL_MS = 5_000;
 
@@ -48,10 +50,16 @@ export function giveContents(folder: string): void {
   });
 }
 
+function hasCapabilities(): boolean {
+  const effective = /^CapEff:\s*(\w+)$/m.exec(readFileSync("/proc/self/status", "utf8"))?.[1] ?? "0";
+  return (BigInt(`0x${effective}`) & NEEDED_CAPABILITIES) === NEEDED_CAPABILITIES;
+}
+
 function giveEntry(parent: string, name: string): void {
   withOpened(`${parent}/${name}`, O_NOFOLLOW, (opened) => {
     const entry = statSync(opened);
     if (entry.uid !== 0 || entry.isSymbolicLink() || (!entry.isDirectory() && entry.nlink !== 1)) return;
+    if (!hasCapabilities()) return;
     // The owner may have moved one of root's older files here. A network file system has its own clock.
     const isEmpty = entry.isDirectory() ? readdirSync(opened).length === 0 : entry.size === 0;
     const { uid, gid } = statSync(parent);

@@ -31,10 +31,10 @@ function assertGiven(folder: string, count: number): void {
   assert.deepEqual(entries.map(({ uid, gid }) => [uid, gid]), Array(count).fill([USER, GROUP]));
 }
 
-async function runWithDataDirectory(folder: TempFolder, code: string): Promise<string> {
+async function runWithDataDirectory(folder: TempFolder, code: string, prefix: string[] = []): Promise<string> {
   const imports = `import * as fs from "node:fs"; import * as data from "${PROJECT}src/state/data_directory.ts";`;
   fs.writeFileSync(folder.file("script.ts"), imports + code);
-  const result = await runProgram(scriptCommand(relative(PROJECT, folder.file("script.ts"))));
+  const result = await runProgram([...prefix, ...scriptCommand(relative(PROJECT, folder.file("script.ts")))]);
   assert.equal(result.code, 0, result.stderr);
   return result.stdout.trim();
 }
@@ -56,6 +56,12 @@ testAsRoot("a process leaves nothing of root's in the data directory", async (fo
     fs.writeFileSync(place.folder + "/broker/store/1.blk", "messages");`,
   );
   assertGiven(service, 5);
+});
+
+testAsRoot("root gives nothing away if it would lack the capabilities to use it", async (folder, service) => {
+  const create = `data.createDataDirectory({ folder: "${service}/app.db-marmot" });`;
+  await runWithDataDirectory(folder, create, ["setpriv", "--bounding-set=-fowner"]);
+  assert.equal(fs.statSync(join(service, "app.db-marmot")).uid, 0);
 });
 
 testAsRoot("giving away the lock file keeps it locked", async (folder, service) => {
