@@ -244,7 +244,7 @@ function readSourceInfo({ dbPath }: NodePlace): Pick<Manifest, "node" | "journal
 
 /** Unlike `requireSpace`, this allows for chunks that are stored on the same disk as the copy. */
 export function isShortOfSpace(folder: string, copyBytes: number): boolean {
-  return readFreeBytes(folder) < 2 * copyBytes + RESERVED_BYTES;
+  return readFreeBytes(folder) < 2 * copyBytes + Math.min(copyBytes, RESERVED_BYTES);
 }
 
 export function requireSpace({ dbPath, folder }: NodePlace, copyBytes: number): void {
