@@ -2,7 +2,8 @@
  * Reports that this node needs a resync while no node can donate. Marmot cannot know whether a newer copy exists, on a
  * stopped node or in a backup, so the operator chooses the one to continue from. See docs/internals/repair.md.
  */
-import { readRegistryClusterId } from "../cluster/membership.ts";
+import { WATERMARK_KEY } from "../cluster/archive_progress.ts";
+import { hasChanges, readRegistryClusterId } from "../cluster/membership.ts";
 import { listNodes } from "../cluster/node_directory.ts";
 import type { Broker } from "../core/broker_interface.ts";
 import { formatCommand } from "../core/format.ts";
@@ -29,7 +30,7 @@ const CHECK_INTERVAL_MS = 5_000;
 const MAX_POLL_INTERVAL_MS = 60_000;
 
 export interface Standstill {
-  /** Whether the cluster can continue from this copy, and whether that may leave out another node's changes. */
+  /** Whether the cluster can continue from this copy, and whether that may leave out changes that exist elsewhere. */
   readonly takeover: "safe" | "forced" | "impossible";
   readonly advice: string;
 }
@@ -47,7 +48,8 @@ export async function findStandstill(context: RecoveryContext, mainPath: string)
   const running = nodes.filter(({ state }) => state === "runs");
   // A node reports no cursors during a resync.
   if (running.some((node) => node.cursors.length > 0 && !streams.some((stream) => hasStopped(node, stream)))) return;
-  if (readPartiallyAppliedShards(db).length > 0 || (await listBrokenShards(db, streams)).length === 0) {
+  const broken = await listBrokenShards(db, streams);
+  if (readPartiallyAppliedShards(db).length > 0 || broken.length === 0) {
     const advice = "This copy may have incomplete or unconfirmed changes. Start the other nodes, and follow their " +
       `status. If none can continue, stop all nodes, run \`${formatCommand("cleanup", mainPath)} --force ` +
       '--keep-settings` here, and see "Start a new cluster from a database" in docs/operate/recover.md';
@@ -59,6 +61,14 @@ export async function findStandstill(context: RecoveryContext, mainPath: string)
     if (stranded === undefined) return `${name} has not reported its position`;
     return stranded.some((cursor, shard) => cursor > (own[shard] ?? 0)) ? `${name} has a newer copy` : [];
   });
+  const archived = (await WATERMARK_KEY.get(broker.registry))?.positions ?? [];
+  if (archived.some((sequence, shard) => sequence > (own[shard] ?? 0))) doubts.push("the backup goes further");
+  for (const shard of broken) {
+    const stream = streams[shard]!;
+    if (await hasChanges(stream, signal, Math.max(0, (await stream.state()).firstSequence - 1))) {
+      doubts.push(`${stream.name} has changes that a takeover would discard`);
+    }
+  }
   if (doubts.length === 0) {
     const advice = `No node has a newer copy. To continue from this one, run \`${command}\` while Marmot is ` +
       "running. Every node keeps its pending writes";

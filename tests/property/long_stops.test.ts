@@ -1,6 +1,7 @@
 /** Checks that simulated sidecars resume after all of them were off for longer than the retention. */
 import assert from "node:assert/strict";
 import { test } from "node:test";
+import { WATERMARK_KEY } from "../../src/cluster/archive_progress.ts";
 import { NODES_KEY } from "../../src/cluster/status_poll.ts";
 import { Random } from "../harness/random.ts";
 import { FIRST_SEED, SCALE } from "../harness/seeds.ts";
@@ -14,6 +15,7 @@ import {
 } from "../harness/simulation/sidecar/long_stop.ts";
 import type { Sidecar } from "../harness/simulation/sidecar/node.ts";
 import { drawScenario, FEATURES } from "../harness/simulation/sidecar/scenario.ts";
+import { write } from "../harness/simulation/sidecar/writes.ts";
 import { tempFolder } from "../harness/tmp.ts";
 
 const SEEDS = Array.from({ length: 2 * SCALE }, (_, index) => FIRST_SEED + index);
@@ -67,6 +69,9 @@ test("a node with a newer copy keeps its rows after a forced takeover", () =>
   simulate(1, 2, async (cluster, random) => {
     const [older, newer] = cluster.nodes as [Sidecar, Sidecar];
     older.alive!.kill();
+    // A copy is newer only once its node has read a write back.
+    write(newer, random, "ahead");
+    await cluster.run(5_000);
     await stopPastRetention(cluster, random, newer);
     cluster.stream.purge(cluster.stream.messages.length);
     const rows = newer.readContents();
@@ -82,6 +87,18 @@ test("a node with a newer copy keeps its rows after a forced takeover", () =>
     assert.match(await cluster.findAnyWork([older]) ?? "", /lost changes that only .*n2.db has/);
     assert.equal(older.alive!.running.status().shards[0]!.publisher, "ready");
     assert.deepEqual(newer.readContents(), rows);
+  }));
+
+test("a takeover needs --force if the stream or the backup has further changes", () =>
+  simulate(1, 1, async (cluster, random) => {
+    const { stream, broker: { registry }, time, nodes: [node] } = cluster;
+    await stopPastRetention(cluster, random);
+    stream.append(stream.tip!.data, time.now);
+    stream.purge(stream.messages.length - 1);
+    registry!.change(WATERMARK_KEY.name, () => JSON.stringify({ positions: [stream.end] }));
+    node!.start();
+    await cluster.run(REPORT_MS);
+    assert.match(readAdvice(node!), /the backup goes further, .* has changes that a takeover would discard.*--force/);
   }));
 
 test("a running node removes only old messages that it has applied, and none beside an older version", () =>
