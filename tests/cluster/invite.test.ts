@@ -188,7 +188,7 @@ test("rejects a truncated, expired or unknown invitation without creating a data
   const { createGatewayCertificates: makeCertificates } = await import(
     "../../src/broker/gateway/certificate_authority.ts"
   );
-  const { authority } = await makeCertificates(Date.now());
+  const { authority } = await makeCertificates();
   const stranger = runProgram([
     ...marmotCommand(),
     ...["--db-path", createDatabasePath(cluster, "foreign"), "--join", encodeInvitation({ ...foreign, authority })],

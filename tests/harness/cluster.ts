@@ -368,7 +368,7 @@ export function isolatedClusterTests(options: ClusterOptions = {}): ClusterTest 
  */
 export async function waitUntil(
   description: string,
-  check: () => Promise<boolean>,
+  check: () => boolean | Promise<boolean>,
   { nodes = [], timeoutMs = WAIT_TIMEOUT_MS }: { nodes?: readonly TestNode[]; timeoutMs?: number } = {},
 ): Promise<void> {
   const started = Date.now();
