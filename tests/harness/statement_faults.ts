@@ -87,7 +87,6 @@ export class StatementFaults implements Disposable {
       () => sql.replace(/'[^']*'|[\da-f]{6,}|\d+|\?(, \?)*/g, "?").replace(/\s+/g, " "),
     );
     const site = `${text} (after ${this.previous})`;
-    this.previous = text;
     if (fault === undefined && !this.sites.has(site)) {
       this.sites.add(site);
       if (random.next() < share) {
@@ -95,7 +94,11 @@ export class StatementFaults implements Disposable {
       }
       if (this.fault !== undefined) this.history.push(this.fault);
     }
-    if (this.fault?.site !== site) return false;
+    if (this.fault?.site !== site) {
+      // A failed statement is no predecessor, so a lasting fault also recurs when the driver repeats it at once.
+      this.previous = text;
+      return false;
+    }
     if (this.fault.error.rollsBack && db.isTransaction) this.original.exec.call(db, "ROLLBACK");
     return true;
   }
