@@ -81,7 +81,7 @@ test("each database of a site keeps what a member or the backup may need", async
 
 test("a donor that is short of space removes history before it copies its database", async (context) => {
   await using folder = await tempFolder();
-  await using disk = await LimitedDisk.mount(folder.file("disk"), 32 * MIB) ?? null;
+  await using disk = await LimitedDisk.mount(folder.file("disk"), 96 * MIB) ?? null;
   if (disk === null) return skipTest(context, "cannot mount a size-limited file system");
   await using server = await startNatsServer();
   await using cleanup = new AsyncDisposableStack();
@@ -90,6 +90,8 @@ test("a donor that is short of space removes history before it copies its databa
   const connect = () => Promise.resolve({ ...broker, freeBytes: () => Promise.resolve(readFreeBytes(disk.path)) });
   const dbPath = `${disk.path}/app.db`;
   const app = cleanup.use(new DatabaseSync(dbPath, { timeout: 10_000 }));
+  // The disk has room for a copy and a reserve, but not for the chunks as well.
+  app.exec(`CREATE TABLE large(id TEXT PRIMARY KEY, body); INSERT INTO large VALUES (1, zeroblob(${25 * MIB}))`);
   app.exec("PRAGMA journal_mode = WAL; CREATE TABLE t(id TEXT PRIMARY KEY, body)");
   const node = cleanup.adopt(await startNode({ dbPath, connect, runtime }), (node) => node.stop());
   for (const body of [`randomblob(${2 * MIB})`, "'last'"]) {

@@ -22,7 +22,7 @@ const DOCS = [
   ...readdirSync(join(PROJECT, "docs"), { recursive: true, encoding: "utf8" }).map((name) => `docs/${name}`),
 ].filter((name) => name.endsWith(".md"));
 const START = "npx -y deno@2.9.6 task start ";
-const INVARIANTS = 9;
+const INVARIANTS = 10;
 const RELEASE_WORKFLOW = ".github/workflows/release.yml";
 
 async function startMarmot(args: readonly string[], folder: TempFolder): Promise<Program> {

@@ -40,6 +40,7 @@ const STATE_KEYS = [
   "archive-watermark",
   "archived",
   "beginnings",
+  "history-released",
   "databases",
   "directories",
   "fresh-start",
