@@ -1,4 +1,4 @@
-/** Manages the lifecycle of a node: opens its database, connects to the broker, holds its lease, and shuts it down. */
+/** Manages the lifecycle of a node: opens its database, connects to the broker, claims its ID, and shuts it down. */
 import { existsSync } from "node:fs";
 import { join } from "node:path";
 import { VERSION_6_FEATURE, VERSION_7_FEATURE } from "../cluster/node_report.ts";
@@ -347,11 +347,11 @@ export class RunningNode implements Node {
     await this.active!.stop();
     await this.reopen();
     const { connection } = this;
-    // Without a lease, `join` has not finished yet and will connect the new session.
-    if (connection?.state !== "leased") return;
+    // Without a claim, `join` has not finished yet and will connect the new session.
+    if (connection?.state !== "claimed") return;
     if (!await this.withBrokerRetry(() => this.checkMembership(connection.broker))) return;
-    if (this.id === connection.leasedId) return await this.resume(connection.broker);
-    await this.replaceLease(connection);
+    if (this.id === connection.claimedId) return await this.resume(connection.broker);
+    await this.replaceIdentity(connection);
     // A status poll makes this node replace its former ID in the directory.
     this.nodes().catch((error) => this.log.debug("cannot poll the nodes", { error: String(error) }));
   }
@@ -468,7 +468,7 @@ export class RunningNode implements Node {
     await this.backgroundTasks.announceStop();
     const stopped = this.active?.stop();
     await this.tasks.reconnect.catch(() => {});
-    await this.connection?.releaseLease();
+    await this.connection?.releaseIdentity();
     await this.host.beforeDisconnect?.();
     // Close the connection first, so that outstanding requests do not delay the tasks below.
     await this.connection?.close();
@@ -528,7 +528,7 @@ export class RunningNode implements Node {
         // A restart that is interrupted by shutdown leaves no open session.
         this.shutdown.signal.throwIfAborted();
       }
-      await this.acquireLease(connection);
+      await this.claimIdentity(connection);
     } catch (error) {
       await connection.close();
       throw error;
@@ -538,12 +538,12 @@ export class RunningNode implements Node {
     this.log.info("connected", { broker: broker.description });
   }
 
-  private async acquireLease(connection: BrokerSession): Promise<void> {
+  private async claimIdentity(connection: BrokerSession): Promise<void> {
     const { id } = this;
-    await connection.acquireLease(id, this.active!.nonce, identifyLockHolder(this.place), this.shutdown.signal);
+    await connection.claimIdentity(id, this.active!.nonce, identifyLockHolder(this.place), this.shutdown.signal);
     // The file may have been replaced by one with a different node ID during the request.
-    if (id !== this.id) return await this.replaceLease(connection);
-    connection.watchLease(this.fail);
+    if (id !== this.id) return await this.replaceIdentity(connection);
+    connection.watchIdentity(this.fail);
     this.recordStart(connection.broker, this.resync.published.pendingAfter);
     await this.resume(connection.broker);
   }
@@ -553,10 +553,10 @@ export class RunningNode implements Node {
     recordStart(...start).catch((error) => this.log.debug("cannot record start", { error: String(error) }));
   }
 
-  /** Exchanges the lease after the node ID has changed. */
-  private async replaceLease(connection: BrokerSession): Promise<void> {
-    await connection.releaseLease();
-    await this.withBrokerRetry(() => this.acquireLease(connection));
+  /** Releases the former node ID and claims the new one. */
+  private async replaceIdentity(connection: BrokerSession): Promise<void> {
+    await connection.releaseIdentity();
+    await this.withBrokerRetry(() => this.claimIdentity(connection));
   }
 
   private failWithIdConflict(reason: string): void {

@@ -90,7 +90,6 @@ export interface LeaseStatus {
   readonly writesOutside: number;
 }
 
-/** The status of a running node. It is also written to status.json in the data directory. */
 /** A migration that is being copied, as one node sees it. */
 export interface MigrationStatus {
   /** The ID of the node that has run it. */
@@ -101,6 +100,7 @@ export interface MigrationStatus {
   readonly totalBytes: number;
 }
 
+/** The status of a running node. It is also written to status.json in the data directory. */
 export interface NodeStatus {
   readonly id: string;
   readonly pid: number;
