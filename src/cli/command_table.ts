@@ -461,8 +461,8 @@ Examples:
     async run(request, flags) {
       const context = await loadInstalledContext(flags);
       if (request.restore) {
-        const { forSiteWithUploads } = await import("../parts/backup/commands/with_uploads.ts");
-        return forSiteWithUploads(context, (await import("../parts/backup/commands/verify_restore.ts")).verifyRestore);
+        const { forSiteWithUploads } = await import("./backup/with_uploads.ts");
+        return forSiteWithUploads(context, (await import("./backup/verify_restore.ts")).verifyRestore);
       }
       const { verify } = await import("./commands/verify.ts");
       if (request.repair || request.table !== undefined) return verify(context, request);
@@ -605,7 +605,7 @@ Examples:
     force: "take over a store that another copy of the cluster writes to",
     parse: ({ force }) => ({ force }),
     async run({ force }, flags) {
-      const { snapshotSite } = await import("../parts/backup/commands/snapshot_site.ts");
+      const { snapshotSite } = await import("./backup/snapshot_site.ts");
       return snapshotSite(await loadInstalledContext(flags), force);
     },
   }),
@@ -616,8 +616,7 @@ Examples:
     settings: [SETTINGS.store, ...BROKER_SETTINGS],
     usage: "[--store STORE] [--db-path FILE] [options]",
     notes: SNAPSHOT_NOTES,
-    run: async (_, flags) =>
-      (await import("../parts/backup/commands/snapshots.ts")).snapshots(await loadContext(flags)),
+    run: async (_, flags) => (await import("./backup/snapshots.ts")).snapshots(await loadContext(flags)),
   }),
 
   restore: defineCommand({
@@ -668,8 +667,8 @@ Examples:
     },
     async run(request, flags) {
       const context = await loadContext(flags);
-      if (request.list) return (await import("../parts/backup/commands/snapshots.ts")).listRecoveryPoints(context);
-      const { restoreRunningSite, restoreSite } = await import("../parts/backup/commands/restore_site.ts");
+      if (request.list) return (await import("./backup/snapshots.ts")).listRecoveryPoints(context);
+      const { restoreRunningSite, restoreSite } = await import("./backup/restore_site.ts");
       return request.cluster ? restoreRunningSite(context, request) : restoreSite(context, request);
     },
   }),

@@ -49,12 +49,11 @@ const SUBLAYERS: Record<string, string[][]> = {
 };
 
 /** All other code uses the broker interface, which lets the simulation replace NATS. */
-const MAY_USE_NATS = /^src\/(nats|broker|app|cli|parts\/backup\/commands)\//;
+const MAY_USE_NATS = /^src\/(nats|broker|app|cli)\//;
 const MAY_USE_PACKAGES = /^src\/((nats|broker|parts\/backup\/stores|config|http|app|cli)\/|runtime\/logger\.ts)/;
 
 function locate(path: string) {
-  // The commands of the backup rank with the command line.
-  const directory = posix.dirname(path).replace("parts/backup/commands", "cli/backup");
+  const directory = posix.dirname(path);
   const [, folder = "", subfolder = "."] = /^src\/((?:parts\/)?\w+)(?:\/(\w+))?/.exec(directory) ?? [];
   const layer = LAYERS.findIndex((names) => names.includes(folder));
   const sublayer = (SUBLAYERS[folder] ?? [["."]]).findIndex((names) => names.includes(subfolder));
@@ -117,7 +116,8 @@ test("every source file belongs to a layer and imports only from lower layers", 
 const PART_LOADERS = ["src/app/parts.ts", "src/cli/command_table.ts", "cli.ts"];
 
 test("the sidecar imports no optional part, not even its types, and the loaders import them only on demand", () => {
-  const isInPart = (path: string) => path.startsWith("src/parts/");
+  // The backup's commands load that part, so they too may be imported only on demand.
+  const isInPart = (path: string) => /^src\/(parts|cli\/backup)\//.test(path);
   assertNoViolations(
     PRODUCT_FILES.filter(({ path }) => !isInPart(path)).flatMap((file) => {
       const imports = PART_LOADERS.includes(file.path) ? file.loads : file.imports;
@@ -261,7 +261,7 @@ const WALL_CLOCK_FILES = [
   "src/node/admin/conflicts.ts",
   "src/cli/commands/timestamps.ts",
   "src/cli/commands/diagnose.ts",
-  "src/parts/backup/commands/verify_restore.ts",
+  "src/cli/backup/verify_restore.ts",
   "src/cli/commands/invite.ts",
   "src/cli/commands/invitations.ts",
   "src/cli/commands/forget.ts",

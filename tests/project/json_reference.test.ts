@@ -20,7 +20,7 @@ const TYPES: readonly [path: string, type: string, sections: readonly string[]][
   ["src/cli/commands/nodes_brokers.ts", "ListedBroker", ["nodes"]],
   ["src/node/admin/conflicts.ts", "ConflictReport", ["conflicts"]],
   ["src/state/verify_report.ts", "VerifyReport", ["verify"]],
-  ["src/parts/backup/commands/verify_restore.ts", "VerifiedRestore", ["verify"]],
+  ["src/cli/backup/verify_restore.ts", "VerifiedRestore", ["verify"]],
   ["src/snapshot/manifest.ts", "Manifest", listSections("snapshot")],
   ["src/parts/backup/snapshot/table_reports.ts", "IncompleteTable", ["restore"]],
   ["src/cli/commands/merge.ts", "TableReport", ["merge"]],

@@ -1,23 +1,23 @@
 /** Implements `marmot snapshots`, and `restore` to a file. */
-import { type DatabaseRecovery, listCommonRanges } from "../restore/site_recovery.ts";
-import { readLastSnapshot } from "../../../snapshot/scheduler.ts";
-import { describeOmissions, type Manifest, readManifests } from "../../../snapshot/manifest.ts";
-import { listRecoveryRanges, type RecoveryRange } from "../restore/recovery_points.ts";
-import { describeUnarchived, formatIncomplete } from "../restore/completeness.ts";
-import { listStoredAuxiliaries, openAuxiliaryStore } from "../stores/auxiliary_store.ts";
-import { EXIT } from "../../../core/errors.ts";
-import { formatBytes, SHORT_ID_LENGTH } from "../../../core/format.ts";
-import { previewRestore, stageRestore } from "../restore/restore.ts";
-import { replayArchive } from "../restore/replay.ts";
-import type { Store } from "../../../core/store_interface.ts";
-import { connectServer } from "../../../app/broker_provider.ts";
-import { hasCommandStore } from "../../../app/saved_settings.ts";
-import { connectNodeBroker } from "../../../cli/commands/connect.ts";
-import { describeMissingPeriod } from "../../../cli/commands/timestamps.ts";
-import type { Report } from "../../../cli/commands/output.ts";
-import { type CommandContext, openStore } from "../../../cli/commands/context.ts";
-import { combineReports, type NamedReport } from "../../../cli/commands/whole_site.ts";
-import { disconnectOnExit } from "../../../nats/disposal.ts";
+import { type DatabaseRecovery, listCommonRanges } from "../../parts/backup/restore/site_recovery.ts";
+import { readLastSnapshot } from "../../snapshot/scheduler.ts";
+import { describeOmissions, type Manifest, readManifests } from "../../snapshot/manifest.ts";
+import { listRecoveryRanges, type RecoveryRange } from "../../parts/backup/restore/recovery_points.ts";
+import { describeUnarchived, formatIncomplete } from "../../parts/backup/restore/completeness.ts";
+import { listStoredAuxiliaries, openAuxiliaryStore } from "../../parts/backup/stores/auxiliary_store.ts";
+import { EXIT } from "../../core/errors.ts";
+import { formatBytes, SHORT_ID_LENGTH } from "../../core/format.ts";
+import { previewRestore, stageRestore } from "../../parts/backup/restore/restore.ts";
+import { replayArchive } from "../../parts/backup/restore/replay.ts";
+import type { Store } from "../../core/store_interface.ts";
+import { connectServer } from "../../app/broker_provider.ts";
+import { hasCommandStore } from "../../app/saved_settings.ts";
+import { connectNodeBroker } from "../commands/connect.ts";
+import { describeMissingPeriod } from "../commands/timestamps.ts";
+import type { Report } from "../commands/output.ts";
+import { type CommandContext, openStore } from "../commands/context.ts";
+import { combineReports, type NamedReport } from "../commands/whole_site.ts";
+import { disconnectOnExit } from "../../nats/disposal.ts";
 
 const NO_SNAPSHOTS = "There are no snapshots.";
 

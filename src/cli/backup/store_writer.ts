@@ -1,16 +1,22 @@
 /** Stops commands on a cloned server, such as a copied cron job, from writing to the original's backup. */
-import { isKnownWriter, otherWriterError, readWriter, recordWriter, removeWriter } from "../stores/writer_record.ts";
-import type { Broker } from "../../../core/broker_interface.ts";
-import { MarmotError } from "../../../core/errors.ts";
-import type { Store } from "../../../core/store_interface.ts";
-import { hasInternalTables, readMetadata } from "../../../sqlite/catalog/internal_tables.ts";
-import { openDatabase } from "../../../sqlite/driver/connection.ts";
-import { retryDatabase } from "../../../sqlite/driver/retry.ts";
-import { findDatabase, formatNodeName, isRunning, toCommandError } from "../../../state/data_directory.ts";
-import { bytesToHex } from "../../../wire/bytes.ts";
-import { connectNodeBroker } from "../../../cli/commands/connect.ts";
-import type { CommandContext } from "../../../cli/commands/context.ts";
-import { disconnectOnExit } from "../../../nats/disposal.ts";
+import {
+  isKnownWriter,
+  otherWriterError,
+  readWriter,
+  recordWriter,
+  removeWriter,
+} from "../../parts/backup/stores/writer_record.ts";
+import type { Broker } from "../../core/broker_interface.ts";
+import { MarmotError } from "../../core/errors.ts";
+import type { Store } from "../../core/store_interface.ts";
+import { hasInternalTables, readMetadata } from "../../sqlite/catalog/internal_tables.ts";
+import { openDatabase } from "../../sqlite/driver/connection.ts";
+import { retryDatabase } from "../../sqlite/driver/retry.ts";
+import { findDatabase, formatNodeName, isRunning, toCommandError } from "../../state/data_directory.ts";
+import { bytesToHex } from "../../wire/bytes.ts";
+import { connectNodeBroker } from "../commands/connect.ts";
+import type { CommandContext } from "../commands/context.ts";
+import { disconnectOnExit } from "../../nats/disposal.ts";
 
 /**
  * Checks that this copy of the cluster may write to the store.

@@ -1,10 +1,10 @@
 /** Keeps a command that makes or tests a backup from passing over the uploads that are not stored yet. */
-import { MarmotError } from "../../../core/errors.ts";
-import { selectStarted } from "../../../state/site_file.ts";
-import { waitForFiles } from "../../../state/wait_for_files.ts";
-import type { CommandContext } from "../../../cli/commands/context.ts";
-import type { Report } from "../../../cli/commands/output.ts";
-import { forWholeSite } from "../../../cli/commands/whole_site.ts";
+import { MarmotError } from "../../core/errors.ts";
+import { selectStarted } from "../../state/site_file.ts";
+import { waitForFiles } from "../../state/wait_for_files.ts";
+import type { CommandContext } from "../commands/context.ts";
+import type { Report } from "../commands/output.ts";
+import { forWholeSite } from "../commands/whole_site.ts";
 
 const STALL_TIMEOUT_MS = 60_000;
 

@@ -1,27 +1,27 @@
 /** `marmot restore`: restores all databases of a site to one time. Nothing changes unless each has a recovery point. */
 import { existsSync } from "node:fs";
 import { basename, dirname, join, resolve } from "node:path";
-import { resolveDatabasePaths } from "../../../state/database_paths.ts";
-import { findRecoveryPoint, type RecoveryTarget } from "../restore/recovery_points.ts";
-import { installRestored, requireSpaceToInstall, requireUnused } from "../restore/restore.ts";
-import { blame, type DatabaseRecovery, findSiteRecovery } from "../restore/site_recovery.ts";
-import { type Manifest, readManifests } from "../../../snapshot/manifest.ts";
-import { openAuxiliaryStore } from "../stores/auxiliary_store.ts";
-import { EXIT, MarmotError } from "../../../core/errors.ts";
-import { formatCount, joinLines } from "../../../core/format.ts";
-import { extractFiles } from "../../uploads/extract.ts";
-import { createDataDirectory } from "../../../state/data_directory.ts";
-import { filesDatabasePath, readSite, selectStarted, toKind } from "../../../state/site_file.ts";
-import { type CommandContext, openStore } from "../../../cli/commands/context.ts";
-import type { Report } from "../../../cli/commands/output.ts";
+import { resolveDatabasePaths } from "../../state/database_paths.ts";
+import { findRecoveryPoint, type RecoveryTarget } from "../../parts/backup/restore/recovery_points.ts";
+import { installRestored, requireSpaceToInstall, requireUnused } from "../../parts/backup/restore/restore.ts";
+import { blame, type DatabaseRecovery, findSiteRecovery } from "../../parts/backup/restore/site_recovery.ts";
+import { type Manifest, readManifests } from "../../snapshot/manifest.ts";
+import { openAuxiliaryStore } from "../../parts/backup/stores/auxiliary_store.ts";
+import { EXIT, MarmotError } from "../../core/errors.ts";
+import { formatCount, joinLines } from "../../core/format.ts";
+import { extractFiles } from "../../parts/uploads/extract.ts";
+import { createDataDirectory } from "../../state/data_directory.ts";
+import { filesDatabasePath, readSite, selectStarted, toKind } from "../../state/site_file.ts";
+import { type CommandContext, openStore } from "../commands/context.ts";
+import type { Report } from "../commands/output.ts";
 import { type ClusterRestoreRequest, restoreCluster, type RestoredDatabase } from "./restore_cluster.ts";
-import { giveContents } from "../../../runtime/inherited_owner.ts";
+import { giveContents } from "../../runtime/inherited_owner.ts";
 import { type RestoreRequest, stageDatabase } from "./snapshots.ts";
-import { parseTimeArgument } from "../../../cli/commands/timestamps.ts";
-import { combineReports, describeFailure, type NamedReport, toLabel } from "../../../cli/commands/whole_site.ts";
-import { downloadBlocks } from "../restore/block_restore.ts";
-import { describeLaterImports, describeRunningImports } from "../restore/unimported_files.ts";
-import { checkDestination, restoreTempPath } from "../../../snapshot/download.ts";
+import { parseTimeArgument } from "../commands/timestamps.ts";
+import { combineReports, describeFailure, type NamedReport, toLabel } from "../commands/whole_site.ts";
+import { downloadBlocks } from "../../parts/backup/restore/block_restore.ts";
+import { describeLaterImports, describeRunningImports } from "../../parts/backup/restore/unimported_files.ts";
+import { checkDestination, restoreTempPath } from "../../snapshot/download.ts";
 
 type PlacedRecovery = DatabaseRecovery & { readonly to: string };
 

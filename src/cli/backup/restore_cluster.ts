@@ -1,54 +1,67 @@
 /** `marmot restore --cluster`: rolls the tables of a running cluster back to a recovery point. */
 import { rm } from "node:fs/promises";
 import { join } from "node:path";
-import { SiteMarker } from "../snapshot/site_mark.ts";
-import { blame } from "../restore/site_recovery.ts";
-import { ClusterRestore, type ClusterRestoreOptions, restoreError } from "../restore/cluster_restore.ts";
-import { listNodesWithout, VERSION_6_FEATURE } from "../../../cluster/node_report.ts";
-import type { Broker } from "../../../core/broker_interface.ts";
-import { readDatabaseClusterId } from "../../../cluster/membership.ts";
-import { errorMessage, EXIT } from "../../../core/errors.ts";
-import { SCHEMA_MODE_KEY } from "../../../schema/cluster_schema.ts";
+import { SiteMarker } from "../../parts/backup/snapshot/site_mark.ts";
+import { blame } from "../../parts/backup/restore/site_recovery.ts";
+import {
+  ClusterRestore,
+  type ClusterRestoreOptions,
+  restoreError,
+} from "../../parts/backup/restore/cluster_restore.ts";
+import { listNodesWithout, VERSION_6_FEATURE } from "../../cluster/node_report.ts";
+import type { Broker } from "../../core/broker_interface.ts";
+import { readDatabaseClusterId } from "../../cluster/membership.ts";
+import { errorMessage, EXIT } from "../../core/errors.ts";
+import { SCHEMA_MODE_KEY } from "../../schema/cluster_schema.ts";
 import {
   findDatabase,
   isRunning,
   removeDatabase,
   removeDatabaseGradually,
   toCommandError,
-} from "../../../state/data_directory.ts";
-import type { SiteDatabase, SiteLayout } from "../../../state/site_file.ts";
-import { readStatusFile } from "../../../state/status.ts";
-import { ChannelClient, NodeAbsentError } from "../../../channel/client.ts";
-import { findStaleTables, formatIncomplete, mergeIncomplete, omitMigrated } from "../restore/completeness.ts";
-import { fold } from "../../../sqlite/driver/quote.ts";
-import { replayArchive } from "../restore/replay.ts";
-import { type ListedNode, listNodes, readNodeReports } from "../../../cluster/node_directory.ts";
-import type { Runtime } from "../../../core/runtime_interface.ts";
-import type { Manifest } from "../../../snapshot/manifest.ts";
-import { createSnapshot, measureClockLead } from "../../../snapshot/create.ts";
-import { findRecoveryPoint, type RecoveryPoint, type RecoveryTarget } from "../restore/recovery_points.ts";
-import { waitForArchive } from "../restore/wait_for_archive.ts";
-import { COMMAND_BUSY_TIMEOUT_MS, openDatabase } from "../../../sqlite/driver/connection.ts";
-import type { Store } from "../../../core/store_interface.ts";
-import { isUncapturedHistoryTable } from "../../../core/table_filter.ts";
-import { formatCommand, joinLines, quoteShellWord, SHORT_ID_LENGTH } from "../../../core/format.ts";
-import { pollUntil } from "../../../core/retry.ts";
-import { bytesToHex } from "../../../wire/bytes.ts";
-import { createDirectoryDurably } from "../../../runtime/atomic_file.ts";
-import { repeatFlags } from "../../../config/print.ts";
-import { requireBroker } from "../../../cli/commands/connect.ts";
-import { type CommandContext, openStore, withDatabasePath } from "../../../cli/commands/context.ts";
+} from "../../state/data_directory.ts";
+import type { SiteDatabase, SiteLayout } from "../../state/site_file.ts";
+import { readStatusFile } from "../../state/status.ts";
+import { ChannelClient, NodeAbsentError } from "../../channel/client.ts";
+import {
+  findStaleTables,
+  formatIncomplete,
+  mergeIncomplete,
+  omitMigrated,
+} from "../../parts/backup/restore/completeness.ts";
+import { fold } from "../../sqlite/driver/quote.ts";
+import { replayArchive } from "../../parts/backup/restore/replay.ts";
+import { type ListedNode, listNodes, readNodeReports } from "../../cluster/node_directory.ts";
+import type { Runtime } from "../../core/runtime_interface.ts";
+import type { Manifest } from "../../snapshot/manifest.ts";
+import { createSnapshot, measureClockLead } from "../../snapshot/create.ts";
+import {
+  findRecoveryPoint,
+  type RecoveryPoint,
+  type RecoveryTarget,
+} from "../../parts/backup/restore/recovery_points.ts";
+import { waitForArchive } from "../../parts/backup/restore/wait_for_archive.ts";
+import { COMMAND_BUSY_TIMEOUT_MS, openDatabase } from "../../sqlite/driver/connection.ts";
+import type { Store } from "../../core/store_interface.ts";
+import { isUncapturedHistoryTable } from "../../core/table_filter.ts";
+import { formatCommand, joinLines, quoteShellWord, SHORT_ID_LENGTH } from "../../core/format.ts";
+import { pollUntil } from "../../core/retry.ts";
+import { bytesToHex } from "../../wire/bytes.ts";
+import { createDirectoryDurably } from "../../runtime/atomic_file.ts";
+import { repeatFlags } from "../../config/print.ts";
+import { requireBroker } from "../commands/connect.ts";
+import { type CommandContext, openStore, withDatabasePath } from "../commands/context.ts";
 import { requireStoreWriter } from "./store_writer.ts";
-import type { Report } from "../../../cli/commands/output.ts";
-import { type NamedReport, reportFailure } from "../../../cli/commands/whole_site.ts";
-import { holdsUploads, openBlockBackup } from "../snapshot/block_backup.ts";
-import { shareBlocks, stageBlocks } from "../restore/block_restore.ts";
-import { describeRunningImports, keepUnimportedFiles } from "../restore/unimported_files.ts";
-import { withIntactSnapshot } from "../restore/intact_snapshot.ts";
-import type { SchemaChange } from "../../../sqlite/image/file_import.ts";
-import { UndoPoint } from "../restore/undo_point.ts";
-import { diffTables, type IncompleteTable } from "../../../snapshot/table_changes.ts";
-import { downloadSnapshot } from "../../../snapshot/download.ts";
+import type { Report } from "../commands/output.ts";
+import { type NamedReport, reportFailure } from "../commands/whole_site.ts";
+import { holdsUploads, openBlockBackup } from "../../parts/backup/snapshot/block_backup.ts";
+import { shareBlocks, stageBlocks } from "../../parts/backup/restore/block_restore.ts";
+import { describeRunningImports, keepUnimportedFiles } from "../../parts/backup/restore/unimported_files.ts";
+import { withIntactSnapshot } from "../../parts/backup/restore/intact_snapshot.ts";
+import type { SchemaChange } from "../../sqlite/image/file_import.ts";
+import { UndoPoint } from "../../parts/backup/restore/undo_point.ts";
+import { diffTables, type IncompleteTable } from "../../snapshot/table_changes.ts";
+import { downloadSnapshot } from "../../snapshot/download.ts";
 
 /** How long to wait for the running nodes to apply the restore. */
 const APPLY_TIMEOUT_MS = 60_000;

@@ -1,26 +1,26 @@
 /** `marmot snapshot`: stores all databases of a site as they were at one moment. */
-import { openBlockBackup } from "../snapshot/block_backup.ts";
-import { createSnapshot, isShortOfSpace, measureClockLead, type TimedClone } from "../../../snapshot/create.ts";
-import { cloneSite } from "../snapshot/site_clones.ts";
-import { SiteMarker } from "../snapshot/site_mark.ts";
-import { ChannelClient } from "../../../channel/client.ts";
-import { errorMessage, EXIT } from "../../../core/errors.ts";
-import { findDatabase, isRunning, removeDatabase } from "../../../state/data_directory.ts";
-import { selectStarted } from "../../../state/site_file.ts";
-import { readStatusFile } from "../../../state/status.ts";
-import { type CommandContext, openStore } from "../../../cli/commands/context.ts";
-import { findEnclosingLock } from "../../../cli/commands/enclosing_lock.ts";
-import type { Report } from "../../../cli/commands/output.ts";
+import { openBlockBackup } from "../../parts/backup/snapshot/block_backup.ts";
+import { createSnapshot, isShortOfSpace, measureClockLead, type TimedClone } from "../../snapshot/create.ts";
+import { cloneSite } from "../../parts/backup/snapshot/site_clones.ts";
+import { SiteMarker } from "../../parts/backup/snapshot/site_mark.ts";
+import { ChannelClient } from "../../channel/client.ts";
+import { errorMessage, EXIT } from "../../core/errors.ts";
+import { findDatabase, isRunning, removeDatabase } from "../../state/data_directory.ts";
+import { selectStarted } from "../../state/site_file.ts";
+import { readStatusFile } from "../../state/status.ts";
+import { type CommandContext, openStore } from "../commands/context.ts";
+import { findEnclosingLock } from "../commands/enclosing_lock.ts";
+import type { Report } from "../commands/output.ts";
 import { formatSnapshotSizes } from "./snapshots.ts";
 import { connectIfRunning, requireStoreWriter } from "./store_writer.ts";
 import { forSiteWithUploads } from "./with_uploads.ts";
-import { describeOmissions } from "../../../snapshot/manifest.ts";
-import { disconnectOnExit } from "../../../nats/disposal.ts";
+import { describeOmissions } from "../../snapshot/manifest.ts";
+import { disconnectOnExit } from "../../nats/disposal.ts";
 import { statSync } from "node:fs";
-import { ClusterPlanStore } from "../../../broker/server/cluster_topology.ts";
-import { getBrokerFiles, hasStreams } from "../../../broker/server/files.ts";
-import type { Broker } from "../../../core/broker_interface.ts";
-import { releaseHistory } from "../../../node/history_release.ts";
+import { ClusterPlanStore } from "../../broker/server/cluster_topology.ts";
+import { getBrokerFiles, hasStreams } from "../../broker/server/files.ts";
+import type { Broker } from "../../core/broker_interface.ts";
+import { releaseHistory } from "../../node/history_release.ts";
 
 /** A long job on another node must not prevent a backup. */
 const LEASE_TIMEOUT_MS = 30_000;
