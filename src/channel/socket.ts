@@ -1,21 +1,19 @@
 /**
  * Opens the connections of the local channel. Its socket exists only while a client connects, because a program that
  * archives the application's directory fails on a socket. It cannot live elsewhere, because two containers may share
- * nothing but that directory. A client asks for it by giving the request file a size, which needs no disk space.
+ * nothing but that directory. A client asks for it through a request file.
  */
 import { once } from "node:events";
-import { constants, existsSync, ftruncateSync, openSync, rmSync, statSync } from "node:fs";
+import { existsSync, rmSync } from "node:fs";
 import { createServer, type Server, type Socket } from "node:net";
 import { join } from "node:path";
 import process from "node:process";
 import { setTimeout as sleep } from "node:timers/promises";
 import { errorCode, errorMessage } from "../core/errors.ts";
 import type { Log } from "../core/runtime_interface.ts";
-import { alignDelay } from "../core/ticks.ts";
 import { moveEntry, writeFileAtomic } from "../runtime/atomic_file.ts";
-import { watchFile } from "../runtime/file_watcher.ts";
-import { closeOnExit } from "../runtime/files.ts";
 import { LISTEN_BACKLOG } from "../runtime/listen_backlog.ts";
+import { answerRequests, setRequested } from "../runtime/request_file.ts";
 import { Connection } from "./connection.ts";
 import { type Address, openAddress } from "./protocol.ts";
 
@@ -26,8 +24,6 @@ const CONNECT_INTERVAL_MS = 5;
 /** A node that takes longer to answer has been killed, or hangs. */
 const CONNECT_ATTEMPTS = 2_000;
 const OFFER_MS = 1_000;
-/** In case the file system reports no writes. */
-const CHECK_INTERVAL_MS = 5_000;
 
 /** @throws the error of the last attempt */
 export async function connectChannel(folder: string, isCanceled: () => boolean): Promise<Connection> {
@@ -42,16 +38,10 @@ export async function connectChannel(folder: string, isCanceled: () => boolean):
       if (!isAbsent || attempt === CONNECT_ATTEMPTS || isCanceled() || !existsSync(request)) {
         throw error;
       }
-      resize(request, 1);
+      setRequested(request, true);
       await sleep(CONNECT_INTERVAL_MS);
     }
   }
-}
-
-/** Follows no link, because a command may run as root in another user's directory. */
-function resize(path: string, bytes: number): void {
-  using file = closeOnExit(openSync(path, constants.O_WRONLY | constants.O_NOFOLLOW));
-  ftruncateSync(file.descriptor, bytes);
 }
 
 export class ChannelListener {
@@ -79,7 +69,8 @@ export class ChannelListener {
     this.isPermanent = process.platform === "win32" || (hasRunBefore && !hasRequestFile);
     this.removeSocket();
     await this.listen();
-    if (!this.isPermanent) void this.answerRequests();
+    const offer = () => existsSync(this.address.path) || this.listen();
+    if (!this.isPermanent) void answerRequests(this.request, offer, (error) => this.warn(error), this.closing.signal);
   }
 
   close(): void {
@@ -93,24 +84,6 @@ export class ChannelListener {
       this.warn(error);
     }
     this.address[Symbol.dispose]();
-  }
-
-  private async answerRequests(): Promise<void> {
-    const { signal } = this.closing;
-    const watcher = watchFile(this.request);
-    while (!signal.aborted) {
-      try {
-        await watcher.wait(alignDelay(performance.now(), CHECK_INTERVAL_MS), signal);
-        if (signal.aborted || !statSync(this.request, { throwIfNoEntry: false })?.size) continue;
-        if (!existsSync(this.address.path)) await this.listen();
-        resize(this.request, 0);
-      } catch (error) {
-        if (signal.aborted) break;
-        this.warn(error);
-        await sleep(OFFER_MS, undefined, { ref: false });
-      }
-    }
-    watcher.close();
   }
 
   private async listen(): Promise<void> {

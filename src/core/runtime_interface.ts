@@ -109,6 +109,8 @@ export interface Runtime {
   readonly log: Log;
   /** Watches a database and its journal files for writes. */
   watch(dbPath: string): Watcher;
+  /** Serves a request file. Absent on a simulated machine, which has no other processes. */
+  answerRequests?(path: string, answer: () => void, onError: (error: unknown) => void, signal: AbortSignal): void;
   /** Absent if every commit is durable at once, as on a simulated machine that cannot lose power. */
   createCommitSync?(dbPath: string): CommitSync;
   /** Absent, or returns undefined, if the platform cannot detect open transactions. */

@@ -4,6 +4,7 @@ import { getOrCreate } from "../core/maps.ts";
 import type { Clock, Log, Runtime } from "../core/runtime_interface.ts";
 import { FileCommitSync } from "./commit_sync.ts";
 import { watchDatabase } from "./file_watcher.ts";
+import { answerRequests } from "./request_file.ts";
 import { watchFileOpens } from "./file_open_watcher.ts";
 import { openTransactions } from "./open_transactions.ts";
 
@@ -18,6 +19,7 @@ export function systemRuntime(log: Log): Runtime {
     random: { bytes: (length) => randomBytes(length) },
     clock: systemClock,
     watch: watchDatabase,
+    answerRequests,
     createCommitSync: (dbPath) => getOrCreate(syncs, dbPath, () => new FileCommitSync(dbPath)),
     openTransactions,
     openings: watchFileOpens,

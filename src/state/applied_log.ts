@@ -57,6 +57,13 @@ export class AppliedLog {
     this.file = undefined;
   }
 
+  /** Returns true if the last recorded transaction went beyond the cursor. */
+  isAheadOf(cursor: Cursor): boolean {
+    const text = readIfExists(this.paths[1]) ?? "";
+    const [line] = text.slice(text.lastIndexOf("\n")).matchAll(LINE);
+    return line !== undefined && Number(line[1]) >= cursor.sequence && Number(line[3]) > cursor.time;
+  }
+
   /** Returns the changes up to the cursor, and the sequence after which none is missing. */
   read(cursor: Cursor): { ids: ReadonlySet<bigint>; completeAfter: number } {
     const ids = new Set<bigint>();
