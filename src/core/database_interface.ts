@@ -40,8 +40,26 @@ export interface WalGuard {
   readWal(target: Uint8Array, offset: number): boolean;
 }
 
+export interface WriteHooks {
+  /** Called to begin a write transaction. It returns false to leave that to BEGIN IMMEDIATE. */
+  readonly begin?: () => boolean;
+  /** Called just before a write transaction commits. Throwing rolls the transaction back. */
+  readonly beforeCommit?: () => void;
+}
+
+/** What `transaction` consults on a connection, in this order. */
+export interface TransactionState {
+  /** The nested transactions that become part of the open one. They run no gate or hook. */
+  absorbs?: "all" | "reads" | undefined;
+  /** Tries to begin a write transaction. It returns false to leave that to the hooks. */
+  gate?: (hasBeginHook: boolean) => boolean;
+  /** Outermost first. Only the innermost `begin` runs, and later every `beforeCommit`. */
+  hooks: readonly WriteHooks[];
+}
+
 export interface Database {
   readonly path: string;
+  readonly transactions: TransactionState;
   /**
    * The inode of `path` just before it was opened, or 0 if there was no file. The file may have been replaced since.
    */

@@ -75,7 +75,7 @@ export class DatabaseSession {
    * Installs the change logs and capture triggers.
    * @param previous the last session that replicated, used to detect that the file is now an older copy
    */
-  async install(previous: DatabaseSession | undefined): Promise<void> {
+  async install(previous: DatabaseSession | undefined, lostEntries: ReplicationOptions["lostEntries"]): Promise<void> {
     const { db } = this;
     const { settings, membership, nodeSignal, initialMergePolicy, ...shared } = this.context;
     const { place, problems } = shared;
@@ -93,6 +93,7 @@ export class DatabaseSession {
       nodeSettings: settings,
       shards,
       inheritsWal,
+      lostEntries,
       replaced: (reason) => {
         this.wasReplaced = true;
         shared.replaced(reason);

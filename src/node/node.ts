@@ -27,6 +27,7 @@ import { BrokerSession } from "./broker_session.ts";
 import { DatabaseSession } from "./database_session.ts";
 import { Resync } from "./resync.ts";
 import { identifyLockHolder } from "../state/lock_holder.ts";
+import type { LostEntries } from "../state/lost_entries.ts";
 import { restoreDroppedTables } from "../state/metadata_backup.ts";
 import { DEFAULTS, type Node, type NodeOptions, type Settings } from "./options.ts";
 import { retryDatabase } from "../sqlite/driver/retry.ts";
@@ -223,7 +224,7 @@ export class RunningNode implements Node {
     const session = await this.withDatabaseRetry(() => this.openSession());
     const { db } = session;
     await this.withDatabaseRetry(() => shareWithGroup(db, this.log));
-    await this.withDatabaseRetry(() => restoreDroppedTables(db, this.place, this.options.runtime));
+    const lostEntries = await this.withDatabaseRetry(() => restoreDroppedTables(db, this.place, this.options.runtime));
     const isFirstStart = await this.withDatabaseRetry(() => !hasInternalTables(db));
     if (this.options.backfill && !isFirstStart && !await this.withDatabaseRetry(() => isPartlyInstalled(db))) {
       this.log.warn("ignoring --backfill; it publishes existing rows only at the first start");
@@ -238,7 +239,7 @@ export class RunningNode implements Node {
     if (connection !== undefined) await file.admitAtStart(connection.broker);
     forgetCleanup(this.place.folder);
     try {
-      await this.activate(session);
+      await this.activate(session, lostEntries);
     } catch (error) {
       if (!(error instanceof ReplacedError)) throw error;
       this.problems.recordEvent("databaseReopened", { reason: error.message });
@@ -328,8 +329,8 @@ export class RunningNode implements Node {
     });
   }
 
-  private async activate(session: DatabaseSession): Promise<void> {
-    await session.install(this.active);
+  private async activate(session: DatabaseSession, lostEntries: readonly LostEntries[]): Promise<void> {
+    await session.install(this.active, lostEntries);
     await this.withDatabaseRetry(() => this.resync.noteOpened(session.db, session.replication, session.isOlderCopy));
     this.active = session;
     this.id = session.replication.nodeId;
@@ -365,10 +366,10 @@ export class RunningNode implements Node {
       this.opened = undefined;
       if (!existsSync(place.dbPath)) throw new MarmotError("The database file does not exist.", EXIT.database);
       const session = this.openSession();
-      restoreDroppedTables(session.db, place, runtime, this.active?.replication.engine.recoveryState);
+      const lost = restoreDroppedTables(session.db, place, runtime, this.active?.replication.engine.recoveryState);
       const isOwn = describeTables(session.db, place, this.id) === "own";
       if (!isOwn) await this.admitReplacement(session.db);
-      await this.activate(session);
+      await this.activate(session, lost);
       unusable.clear();
     };
     const policy: RetryPolicy = (error) => {

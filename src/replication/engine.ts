@@ -6,7 +6,7 @@ import { mayCopyMigrations } from "../sqlite/metadata/pending_migration.ts";
 import { findMigratingNode } from "../wire/lease_records.ts";
 import { InstallLogger, reportOverrun } from "./event_logging.ts";
 import type { RowCounters } from "./apply/transaction.ts";
-import { Applier, type ApplyResult } from "./apply/applier.ts";
+import { Applier, type ApplierOptions, type ApplyResult } from "./apply/applier.ts";
 import { type ApplyLimits, IDLE_LIMITS } from "./apply/throttle.ts";
 import type { LeasePriority } from "./apply/precedence.ts";
 import type { ShardQueues } from "./apply/shard_queues.ts";
@@ -49,7 +49,7 @@ import { decodeFrame } from "../wire/message_codec.ts";
 import type { ReplicationSettings } from "./settings.ts";
 import { type MigrationView, NO_MIGRATION } from "./apply/migration_view.ts";
 
-export interface EngineOptions extends Pick<Runtime, "clock" | "log" | "random"> {
+export interface EngineOptions extends Pick<Runtime, "clock" | "log" | "random">, Pick<ApplierOptions, "lostEntries"> {
   readonly db: Database;
   /** The data directory, which holds the logs of sent messages. Without it, sent messages are not recorded. */
   readonly folder?: string;
@@ -603,6 +603,7 @@ export class Engine {
       maxLockMs,
       digest: computeMessageDigest,
       appliedLogs: this.appliedLogs,
+      lostEntries: this.options.lostEntries,
       changeFeed: this.changeFeed,
       restores: this.restoreBarrier.restores,
       onAcknowledged: (table, lowest) => {

@@ -38,7 +38,7 @@ import { PostponedError, WorkGaps } from "./work_gaps.ts";
 export interface ReplicationOptions
   extends
     Pick<LeaseProtocolOptions, "lease" | "listOldNodes" | "rewind">,
-    Pick<EngineOptions, "db" | "nonce" | "problems" | "nodeSettings" | "shards" | "frameBytes"> {
+    Pick<EngineOptions, "db" | "nonce" | "problems" | "nodeSettings" | "shards" | "frameBytes" | "lostEntries"> {
   readonly place: NodePlace;
   readonly runtime: Runtime;
   /** True if the file has replaced another one, and its WAL was not empty when the node reopened it. */
@@ -137,6 +137,7 @@ export class Replication {
       mayRepairForeignKeys: readOnly ? undefined : () => schema.isReplicated || options.maySendVersion5(),
     });
     const pacing = { gaps, inCommitWindow, readerGate: this.createReaderGate(commits) };
+    db.transactions.gate = pacing.readerGate.tryBegin;
     const shared = { db, runtime, problems, engine, schema, link, commits, placements, ...pacing, wake };
     const capture = this.captureScheduler = this.createCaptureScheduler(shared);
     const migrations = this.migrations = this.createMigrations(shared);

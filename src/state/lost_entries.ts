@@ -3,7 +3,6 @@
  * they look like changes that a rollback has undone (I8). Replaying them would overwrite the application's later writes,
  * whose entries were dropped too.
  */
-import type { Database } from "../core/database_interface.ts";
 import type { Delivery } from "../wire/acceptance.ts";
 import { SentLog, type SentPart } from "./sent_log.ts";
 
@@ -26,6 +25,3 @@ export class LostEntries {
     return sequence < this.firstOtherSequence;
   }
 }
-
-/** The lost entries by shard. They belong to one connection, because the next one may open an older copy. */
-export const lostEntries = new WeakMap<Database, readonly LostEntries[]>();

@@ -9,7 +9,7 @@ import { errorMessage, EXIT, MarmotError } from "../core/errors.ts";
 import { PRIVATE_FILE_MODE, readIfExists } from "../runtime/files.ts";
 import { type NodePlace } from "./data_directory.ts";
 import { identifyBoot } from "./lock_holder.ts";
-import { LostEntries, lostEntries } from "./lost_entries.ts";
+import { LostEntries } from "./lost_entries.ts";
 import type { Runtime } from "../core/runtime_interface.ts";
 import { isReplaced, openDatabase, type SqliteProblem, sqliteProblem } from "../sqlite/driver/connection.ts";
 import {
@@ -180,16 +180,10 @@ export class MetadataBackup {
   }
 }
 
-/** Reads the state of a node that was not running when its tables were dropped, and registers its lost entries. */
-function loadRecentState(db: Database, place: NodePlace, nodeId: string): RecentState {
-  const saved = readPositions(place, nodeId);
-  if (saved?.isSameBoot) lostEntries.set(db, saved.shards.map((_, shard) => new LostEntries(place.folder, shard)));
-  return { shards: saved?.shards, sent: [] };
-}
-
 /**
  * Restores the internal tables if a tool has dropped them and left the triggers in place.
  * @param recentState The in-memory state of the node, if it was running when the tables were dropped.
+ * @returns The lost entries by shard. They hold only for this connection, because the next may open an older copy.
  * @throws MarmotError (refused) if there is no usable backup.
  */
 export function restoreDroppedTables(
@@ -197,8 +191,8 @@ export function restoreDroppedTables(
   place: NodePlace,
   { log, random }: Runtime,
   recentState?: RecentState,
-): void {
-  if (!hasLostTables(db)) return;
+): readonly LostEntries[] {
+  if (!hasLostTables(db)) return [];
   if (listGoChangeLogs(db).length > 0) {
     throw new MarmotError(
       `Cannot replicate ${place.dbPath}: it has the change logs of the Go Marmot. Stop that program, and run ` +
@@ -208,12 +202,18 @@ export function restoreDroppedTables(
   }
   const path = backupPath(place);
   const newId = (digits: number) => bytesToHex(random.bytes(digits / 2));
-  const getRecentState = (id: string) => recentState ?? loadRecentState(db, place, id);
+  let lostEntries: readonly LostEntries[] = [];
+  const getRecentState = (id: string): RecentState => {
+    if (recentState !== undefined) return recentState;
+    const saved = readPositions(place, id);
+    if (saved?.isSameBoot) lostEntries = saved.shards.map((_, shard) => new LostEntries(place.folder, shard));
+    return { shards: saved?.shards, sent: [] };
+  };
   let reason = "file is missing or empty";
   try {
     if (existsSync(path) && restoreInternalTables(db, path, newId, getRecentState)) {
       log.warn(RESTORED_WARNING, { db: place.dbPath });
-      return;
+      return lostEntries;
     }
   } catch (error) {
     if (TRANSIENT_PROBLEMS.includes(sqliteProblem(error))) throw error;

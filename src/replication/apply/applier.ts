@@ -34,7 +34,7 @@ import { fold } from "../../sqlite/driver/quote.ts";
 import type { RestoreBarrierStore } from "../../sqlite/metadata/restore_barriers.ts";
 import { schemaVersion } from "../../sqlite/catalog/introspect.ts";
 import { type AppliedLog, identifyChange } from "../../state/applied_log.ts";
-import { lostEntries } from "../../state/lost_entries.ts";
+import type { LostEntries } from "../../state/lost_entries.ts";
 import { selectDroppedValues, type TableMapping } from "./table_mapping.ts";
 import { ApplyTransaction, RowCounters, ShardProgress } from "./transaction.ts";
 import { type NotAppliedListener, ParkedTables } from "./parked_tables.ts";
@@ -55,6 +55,8 @@ export interface ApplierOptions extends PreparerOptions, Pick<PaymentContext, "d
   readonly changeFeed: ChangeFeedTable;
   readonly migration: MigrationView;
   readonly appliedLogs?: readonly AppliedLog[];
+  /** By shard. Rows of the messages that they recognize are skipped. */
+  readonly lostEntries?: readonly LostEntries[] | undefined;
   /** The cluster restores that were known when the messages were selected. */
   readonly restores: RestoreBarrierStore;
   /** Called after a commit that deleted entries of a table. `lowest` is its oldest remaining entry, if any. */
@@ -409,7 +411,7 @@ export class Applier {
     const target = this.migration.isPending ? this.mapping.resolveMissed(changes) : this.mapping.resolve(changes);
     const runs = localEntries?.splitIntoRuns(changes) ??
       [{ changes: changes.changes, wasPending: false, isInTable: false }];
-    const hasLostEntries = lostEntries.get(this.options.db)?.[shard]?.isInTables(delivery);
+    const hasLostEntries = this.options.lostEntries?.[shard]?.isInTables(delivery);
     for (const { changes: rows, wasPending, isInTable } of runs) {
       if (hasLostEntries && !wasPending) continue;
       if (this.migration.isPending && wasPending) continue;

@@ -5,7 +5,7 @@
 import type { Database } from "../../core/database_interface.ts";
 import type { Clock } from "../../core/runtime_interface.ts";
 import { hasInternalTables } from "../../sqlite/catalog/internal_tables.ts";
-import { gateWrites, sqliteProblem } from "../../sqlite/driver/connection.ts";
+import { sqliteProblem } from "../../sqlite/driver/connection.ts";
 import { isSchemaInstalled } from "../../sqlite/install/installed_state.ts";
 import { readPendingMigration } from "../../sqlite/metadata/pending_migration.ts";
 
@@ -44,15 +44,17 @@ export class ReaderGate {
     if (db.beginExclusive === undefined) return;
     // Marmot may have restarted during a series of migrations.
     if (hasInternalTables(db) && (!isSchemaInstalled(db) || readPendingMigration(db))) this.recordStep();
-    gateWrites(db, (hasJournalLock) => {
-      // Triggers must not wait for a gap between readers. `JournalLock` queues behind them, and keeps new ones out too.
-      if (hasJournalLock && options.isInstalling()) return false;
-      const request = this.startAttempt();
-      const hasBegun = request !== undefined && beginGated(db, request);
-      if (hasBegun) this.recordWrite();
-      return hasBegun;
-    });
   }
+
+  /** Serves as the `gate` of the connection's transactions. */
+  readonly tryBegin = (hasJournalLock: boolean): boolean => {
+    // Triggers must not wait for a gap between readers. `JournalLock` queues behind them, and keeps new ones out too.
+    if (hasJournalLock && this.options.isInstalling()) return false;
+    const request = this.startAttempt();
+    const hasBegun = request !== undefined && beginGated(this.db, request);
+    if (hasBegun) this.recordWrite();
+    return hasBegun;
+  };
 
   private get isActive(): boolean {
     return this.db.beginExclusive !== undefined && this.clock.now() < this.lastStepAt + MAX_PAUSE_MS &&

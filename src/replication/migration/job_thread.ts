@@ -6,7 +6,7 @@ import { statSync } from "node:fs";
 import { isMainThread, parentPort, Worker, workerData } from "node:worker_threads";
 import type { Runtime } from "../../core/runtime_interface.ts";
 import { recoverWorkingDirectory } from "../../runtime/working_directory.ts";
-import { BUSY_TIMEOUT_MS, gateWrites, openDatabase, sqliteProblem } from "../../sqlite/driver/connection.ts";
+import { BUSY_TIMEOUT_MS, openDatabase, sqliteProblem } from "../../sqlite/driver/connection.ts";
 import { disableAutoCheckpoint, disableCheckConstraints, prepareCheckpoint } from "../../sqlite/driver/pragmas.ts";
 import { beginGated, type GateRequest } from "../capture/reader_gate.ts";
 import { renumberForMessages, renumberForParked, renumberForSnapshot, renumberLostRows } from "./renumber_jobs.ts";
@@ -58,7 +58,7 @@ export function runJob<Name extends JobName>(
   using db = openDatabase(job.dbPath, { busyTimeoutMs });
   disableCheckConstraints(db);
   disableAutoCheckpoint(db);
-  gateWrites(db, () => job.gate !== undefined && beginGated(db, job.gate, busyTimeoutMs));
+  db.transactions.gate = () => job.gate !== undefined && beginGated(db, job.gate, busyTimeoutMs);
   const context: JobContext = { ...job, db: wrap?.(db, job) ?? db, events: [] };
   const result = JOBS[job.name](context, job.input as never) as JobResult<Name>;
   return { result, events: context.events };

@@ -11,6 +11,8 @@ import type {
   FunctionOptions,
   Row,
   Statement,
+  TransactionState,
+  WriteHooks,
 } from "../../core/database_interface.ts";
 import { journalMode } from "./pragmas.ts";
 import { quoteString } from "./quote.ts";
@@ -149,6 +151,7 @@ class NodeSqliteDatabase implements Database {
   private connection: DatabaseSync | undefined;
   private selectOneRow: StatementSync | undefined;
   readonly walGuard: ReaderWalGuard;
+  readonly transactions: TransactionState = { hooks: [] };
 
   constructor(readonly path: string, public inode: bigint, db: DatabaseSync) {
     this.connection = db;
@@ -385,26 +388,11 @@ export function describeWriteError(error: Error): string {
     "(for FTS5: INSERT INTO <index>(<index>) VALUES ('rebuild'))";
 }
 
-export interface WriteHooks {
-  /** Called to begin a write transaction. It returns false to leave that to BEGIN IMMEDIATE. */
-  readonly begin?: () => boolean;
-  /** Called just before a write transaction commits. Throwing rolls the transaction back. */
-  readonly beforeCommit?: () => void;
-}
-
-const writeHooks = new WeakMap<Database, readonly WriteHooks[]>();
-const writeGates = new WeakMap<Database, (hasBeginHook: boolean) => boolean>();
-
 /** Adds hooks to the connection's write transactions until the end of the caller's scope. */
-export function interceptWrites(db: Database, hooks: WriteHooks): Disposable {
-  const outer = writeHooks.get(db) ?? [];
-  writeHooks.set(db, [...outer, hooks]);
-  return { [Symbol.dispose]: () => writeHooks.set(db, outer) };
-}
-
-/** Lets `gate` try to begin each later write transaction before any hook. It replaces an earlier gate. */
-export function gateWrites(db: Database, gate: (hasBeginHook: boolean) => boolean): void {
-  writeGates.set(db, gate);
+export function interceptWrites({ transactions }: Database, hooks: WriteHooks): Disposable {
+  const outer = transactions.hooks;
+  transactions.hooks = [...outer, hooks];
+  return { [Symbol.dispose]: () => transactions.hooks = outer };
 }
 
 /**
@@ -414,11 +402,10 @@ export function gateWrites(db: Database, gate: (hasBeginHook: boolean) => boolea
  * attempts, because a continuous writer releases the lock for only microseconds.
  */
 export function transaction<T>(db: Database, kind: "DEFERRED" | "IMMEDIATE", body: () => T, attempts = 1): T {
-  if (enclosedConnections.has(db) || (kind === "DEFERRED" && blockingConnections.has(db))) return body();
-  const beginHook = writeHooks.get(db)?.findLast((hooks) => hooks.begin)?.begin;
-  if (kind === "DEFERRED" || !(writeGates.get(db)?.(beginHook !== undefined) || beginHook?.())) {
-    begin(db, kind, attempts);
-  }
+  const { absorbs, gate, hooks } = db.transactions;
+  if (absorbs === "all" || (absorbs === "reads" && kind === "DEFERRED")) return body();
+  const beginHook = hooks.findLast((hook) => hook.begin)?.begin;
+  if (kind === "DEFERRED" || !(gate?.(beginHook !== undefined) || beginHook?.())) begin(db, kind, attempts);
   let release: (() => void) | undefined;
   try {
     if (kind === "IMMEDIATE") release = db.walGuard?.protect();
@@ -427,7 +414,7 @@ export function transaction<T>(db: Database, kind: "DEFERRED" | "IMMEDIATE", bod
     if (kind === "IMMEDIATE" && db.inode !== 0n && isReplaced(db)) {
       throw new ReplacedError("the database file was replaced");
     }
-    if (kind === "IMMEDIATE") writeHooks.get(db)?.forEach((hooks) => hooks.beforeCommit?.());
+    if (kind === "IMMEDIATE") db.transactions.hooks.forEach((hook) => hook.beforeCommit?.());
     db.exec("COMMIT");
     return result;
   } catch (error) {
@@ -438,37 +425,29 @@ export function transaction<T>(db: Database, kind: "DEFERRED" | "IMMEDIATE", bod
   }
 }
 
-/** The connections that are inside `enclosingTransaction`. */
-const enclosedConnections = new WeakSet<Database>();
-
-/** Runs a write transaction that absorbs those that `body` starts. If one of them fails, `body` must fail too. */
-export function enclosingTransaction<T>(db: Database, body: () => T): T {
+function absorbTransactions<T>(db: Database, absorbs: TransactionState["absorbs"], body: () => T): T {
   return transaction(db, "IMMEDIATE", () => {
-    enclosedConnections.add(db);
+    const outer = db.transactions.absorbs;
+    db.transactions.absorbs = outer ?? absorbs;
     try {
       return body();
     } finally {
-      enclosedConnections.delete(db);
+      db.transactions.absorbs = outer;
     }
   });
 }
 
-/** The connections that are inside `blockWriters`. */
-const blockingConnections = new WeakSet<Database>();
+/** Runs a write transaction that absorbs those that `body` starts. If one of them fails, `body` must fail too. */
+export function enclosingTransaction<T>(db: Database, body: () => T): T {
+  return absorbTransactions(db, "all", body);
+}
 
 /**
  * Holds the write lock while `read` runs. Read transactions inside it share its snapshot. Nothing is written, so other
  * connections' snapshots stay current.
  */
 export function blockWriters(db: Database, read: () => void): void {
-  transaction(db, "IMMEDIATE", () => {
-    blockingConnections.add(db);
-    try {
-      read();
-    } finally {
-      blockingConnections.delete(db);
-    }
-  });
+  absorbTransactions(db, "reads", read);
 }
 
 /** Returns true if no other connection has a write transaction open. */

@@ -71,6 +71,7 @@ export function wrapConnection(db: Database, hooks: ConnectionHooks): Database {
       };
     },
     exec: (sql) => run(sql, () => sql === BEGIN ? begin() : db.exec(sql)),
+    transactions: { hooks: [] },
     setAuthorizer: (authorizer) => db.setAuthorizer(authorizer),
     setDefensive: (isDefensive) => db.setDefensive?.(isDefensive),
     function: (name, options, implementation) => db.function(name, options, implementation),

@@ -143,6 +143,7 @@ function withFullDisk(db: Database, shouldFail: (sql: string) => boolean): Datab
       if (shouldFail(sql)) throw new Error("database or disk is full");
       db.exec(sql);
     },
+    transactions: { hooks: [] },
     setAuthorizer: (authorizer) => db.setAuthorizer(authorizer),
     function: (name, options, implementation) => db.function(name, options, implementation),
     close: () => db.close(),

@@ -146,6 +146,7 @@ test("leaves a change log intact if the disk fills up while it is renamed", asyn
         db.exec("ROLLBACK");
         throw new Error("database or disk is full");
       },
+      transactions: { hooks: [] },
       setAuthorizer: (authorizer) => db.setAuthorizer(authorizer),
       function: (...args) => db.function(...args),
       close: () => db.close(),

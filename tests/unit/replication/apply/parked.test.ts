@@ -28,6 +28,7 @@ function withLockErrors(db: Database, failOn: string[]): Database {
       };
     },
     exec: (sql) => runUnlessLocked(sql, () => db.exec(sql)),
+    transactions: { hooks: [] },
     setAuthorizer: (authorizer) => db.setAuthorizer(authorizer),
     function: (name, options, implementation) => db.function(name, options, implementation),
     close: () => db.close(),

@@ -55,6 +55,7 @@ test("publishes entries written between the commit of an acknowledgement and the
         db.exec(sql);
         if (sql === "COMMIT") afterCommit?.();
       },
+      transactions: { hooks: [] },
       setAuthorizer: (authorizer) => db.setAuthorizer(authorizer),
       function: (...args) => db.function(...args),
       close: () => db.close(),
@@ -116,6 +117,7 @@ test("publishes a backlog although the database is locked while it is being spli
         db.exec(sql);
         inTransaction = sql.startsWith("BEGIN");
       },
+      transactions: { hooks: [] },
       setAuthorizer: (authorizer) => db.setAuthorizer(authorizer),
       function: (...args) => db.function(...args),
       close: () => db.close(),

@@ -58,6 +58,7 @@ class LockInjectingNode extends RunningNode {
         };
       },
       exec: run,
+      transactions: { hooks: [] },
       setAuthorizer: (authorizer) => db.setAuthorizer(authorizer),
       function: (name, options, implementation) => db.function(name, options, implementation),
       close: () => db.close(),

@@ -18,6 +18,7 @@ async function openGatedDatabase(journal = "DELETE") {
   const state = { now: 0, isUrgent: false, isInstalling: false };
   const options = { isAllowed: () => true, isUrgent: () => state.isUrgent, isInstalling: () => state.isInstalling };
   const gate = new ReaderGate(db, { ...systemClock, now: () => state.now }, options);
+  db.transactions.gate = gate.tryBegin;
   gate.recordStep();
   // Without a busy timeout, a read that would have to wait fails.
   const tool = stack.use(new DatabaseSync(path, { timeout: 0 }));
