@@ -1,5 +1,4 @@
 /** Builds the report in which a node describes its version and status to the cluster. */
-import { findSiteFailure } from "../core/proxy_report.ts";
 import { VERSION } from "../core/version.ts";
 import { reportSchema, type SchemaReport } from "../schema/admin.ts";
 import { SchemaDigestCache } from "../sqlite/copy/content_digest.ts";
@@ -7,9 +6,10 @@ import { readCursors } from "../sqlite/metadata/cursors.ts";
 import { readDroppedTables } from "../sqlite/metadata/schema_history.ts";
 import { formatNodeName, type NodePlace } from "../state/data_directory.ts";
 import { readMemberFile } from "../state/membership_file.ts";
+import { type Fault, listIncomplete } from "../state/faults.ts";
 import {
   getReachedSequence,
-  listIncomplete,
+  listStops,
   type NodeStatus,
   readStatusFile,
   readStatusInProcess,
@@ -59,6 +59,10 @@ const FEATURES = [
 ];
 /** Limits the size of a report. Changes to further tables stay parked on nodes that never had them. */
 const MAX_DROPPED_TABLES = 100;
+const MAX_FAULTS = 5;
+const MAX_CAUSE_LENGTH = 500;
+/** Every node notices these faults of the cluster. If devices reported them, a broken one would not stand out. */
+const SHARED_FAULTS = ["broker_offline", "single_broker", "backup_stale", "verification_unanswered"];
 /** Caches the schema digest of each node in this process. */
 const digests = new WeakMap<NodePlace, SchemaDigestCache>();
 
@@ -102,6 +106,8 @@ export interface NodeReport {
   readonly agreed?: SchemaReport | undefined;
   /** The case-folded names of the tables that the node has dropped. Older versions omit it. */
   readonly dropped?: readonly string[] | undefined;
+  /** The first fault of each code, worst first. Older versions omit it. */
+  readonly faults?: readonly Fault[] | undefined;
   /** The reasons why the node, or one of its shards or tables, is not replicating. */
   readonly stops: readonly string[];
   /** The folded names of the tables that are parked or being repaired. Absent if there are none. */
@@ -119,7 +125,7 @@ export interface ReportSource {
   readonly site?: SiteLayout;
   readonly server?: (() => string | undefined) | undefined;
   readonly hasStore?: boolean;
-  status(): Pick<NodeStatus, "id" | "rows" | "parked"> & Partial<Pick<NodeStatus, "shards" | "problems">>;
+  status(): Pick<NodeStatus, "id" | "rows" | "parked"> & Partial<NodeStatus>;
 }
 
 /** Returns true if two reports agree in everything that does not change while a node runs. */
@@ -136,20 +142,19 @@ export function buildReport(
   const current = status();
   const digest = digests.get(place) ?? new SchemaDigestCache();
   digests.set(place, digest);
-  const [{ pending, shards, parked, unrepaired, stops, problems, proxy, files, restored }, details] =
-    readStatusInProcess(
-      place.dbPath,
-      current,
-      (db, shards) => ({
-        accepted: Object.fromEntries(
-          shards.flatMap(({ stopped }, shard) => stopped === null ? [] : [[shard, readVersionVector(db, shard)]]),
-        ),
-        ...current.problems?.some(({ code }) => code === "no_donor") && { stranded: readCursors(db) },
-        schema: digest.read(db),
-        agreed: reportSchema(db),
-        dropped: readDroppedTables(db, MAX_DROPPED_TABLES),
-      }),
-    );
+  const [{ pending, shards, parked, unrepaired, stops, faults = [], files, restored }, details] = readStatusInProcess(
+    place.dbPath,
+    current,
+    (db, shards) => ({
+      accepted: Object.fromEntries(
+        shards.flatMap(({ stopped }, shard) => stopped === null ? [] : [[shard, readVersionVector(db, shard)]]),
+      ),
+      ...current.problems?.some(({ code }) => code === "no_donor") && { stranded: readCursors(db) },
+      schema: digest.read(db),
+      agreed: reportSchema(db),
+      dropped: readDroppedTables(db, MAX_DROPPED_TABLES),
+    }),
+  );
   if (details === undefined) {
     throw new Error(
       "Cannot report node status: Marmot's tables are missing from the database. " +
@@ -157,7 +162,7 @@ export function buildReport(
     );
   }
   const incomplete = listIncomplete({ parked, unrepaired }).map(({ table }) => table);
-  const failure = problems?.find(({ code }) => code === "backup_failing")?.reason ?? null;
+  const findCause = (wanted: Fault["code"]) => faults.find(({ code }) => code === wanted)?.cause;
   return {
     id: current.id,
     key: readMemberFile(place.folder)?.key,
@@ -176,15 +181,18 @@ export function buildReport(
     ...files && { unwrittenFiles: files.unwritten },
     ...details,
     ...incomplete.length > 0 && { incomplete },
-    stops: [
-      ...stops,
-      ...shards.flatMap(({ stream, stopped }) => stopped === null ? [] : [`${stream}: ${stopped}`]),
-      ...parked.map(({ table, reason }) => `${table}: ${reason}`),
-    ],
-    siteFailure: findSiteFailure({ running: pollId !== null, proxy }),
-    ...hasStore && { backup: { failure } },
+    faults: selectReported(faults, current),
+    stops: listStops({ stops, shards, ...current, parked }),
+    siteFailure: pollId === null ? undefined : findCause("site_failing"),
+    ...hasStore && { backup: { failure: findCause("backup_failing") ?? null } },
     ...restored !== undefined && { restored },
   };
+}
+
+export function selectReported(faults: readonly Fault[], { mayBeOffline }: Partial<NodeStatus>): Fault[] {
+  return faults.filter(({ code }, index) => code !== faults[index - 1]?.code)
+    .filter(({ code }) => mayBeOffline === undefined || !SHARED_FAULTS.includes(code))
+    .slice(0, MAX_FAULTS).map((fault) => ({ ...fault, cause: fault.cause.slice(0, MAX_CAUSE_LENGTH) }));
 }
 
 /** Returns the names of the nodes whose version lacks a feature. */

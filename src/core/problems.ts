@@ -43,6 +43,10 @@ export type ProblemCode =
   | "duplicate_jobs"
   /** One of the brokers has been unreachable for some time, while the others have a quorum. */
   | "broker_offline"
+  /** This node's broker has exited, and the attempts to restart it fail. */
+  | "broker_down"
+  /** No running node has the content of some uploads, so the backup cannot get it either. */
+  | "missing_uploads"
   /** There are enough nodes for a cluster of brokers, but they have failed to form one. */
   | "single_broker"
   /** Another node has changes that the streams have lost. This node still replicates. */

@@ -4,7 +4,6 @@ import type { Database } from "../core/database_interface.ts";
 import { errorMessage, MarmotError } from "../core/errors.ts";
 import { MAX_ID_BLOCK } from "../core/defaults.ts";
 import { formatBytes, formatCommand, formatCount } from "../core/format.ts";
-import { isBrokerOutage, type ProblemCode } from "../core/problems.ts";
 import type { Runtime } from "../core/runtime_interface.ts";
 import { hasInternalTables, readMetadata } from "../sqlite/catalog/internal_tables.ts";
 import { schemaVersion } from "../sqlite/catalog/introspect.ts";
@@ -14,11 +13,11 @@ import type { RenumberedTable } from "../sqlite/metadata/conflicts.ts";
 import { type Inclusion, readInclusions } from "../sqlite/metadata/included_tables.ts";
 import { SCHEMA_MODE_METADATA_KEY } from "../sqlite/metadata/restored_settings.ts";
 import { SchemaHistory } from "../sqlite/metadata/schema_history.ts";
-import { readBackupFile } from "../state/backup_file.ts";
+import { type BackupState, judgeBackup, readBackupFile } from "../state/backup_file.ts";
 import { findDatabase, toCommandError, withDatabase } from "../state/data_directory.ts";
-import { listIncomplete, readStatus, type StatusReport } from "../state/status.ts";
+import type { Fault } from "../state/faults.ts";
+import { readStatus, type StatusReport } from "../state/status.ts";
 import { findUncomparedInclusions, readVerifyFile, type VerifyFile } from "../state/verify_report.ts";
-import { checkBackup } from "./backup_check.ts";
 import { checkConnections } from "./connection_check.ts";
 import { buildFindings, describeOrphans, type FindingItem, type Findings, type Observations } from "./findings.ts";
 import { hasIdleLeaseTriggers } from "./lease_triggers.ts";
@@ -169,19 +168,9 @@ function observe(
     ...checkProxy(report, settings.proxy !== undefined || isBehindMainProxy(report)),
     ...checkProxySettings(report, result.hasLocalSchema),
     ...checkVerification(readVerifyFile(place), result.inclusions),
-    ...checkBackup(report, readBackupFile(place), settings.store !== undefined),
+    ...describeFaults(report),
+    no_backup: checkMissingBackup(report, readBackupFile(place), settings.store !== undefined),
     contested_columns: report.contested?.map((column) => describeContested(column, report.db)) ?? [],
-    incomplete_site: listProblems(report, "incomplete_site"),
-    incomplete_tables: listIncomplete(report).map(({ table, reason }) => ({ table, detail: reason })),
-    changes_set_aside: listProblems(report, "changes_set_aside"),
-    broker_offline: (report.problems ?? [])
-      .filter((problem) => problem.code === "broker_offline" || isBrokerOutage(problem))
-      .map(({ reason }) => ({ detail: reason })),
-    single_broker: listProblems(report, "single_broker"),
-    unlisted_database: listProblems(report, "unlisted_database"),
-    differing_patterns: listProblems(report, "differing_patterns"),
-    unused_database: listProblems(report, "unused_database"),
-    apply_delay: report.problems?.some(({ code }) => code === "apply_delay") ? [{}] : [],
     lost_records: lost.map(({ table, rows }) => ({ table, rows, detail: formatCount(rows, "record") })),
     renumbered_rows: report.conflicts?.renumbered?.map((table) => describeRenumbered(table, report.db)) ?? [],
   };
@@ -195,8 +184,19 @@ function describeRenumbered({ table, rows, block }: RenumberedTable, dbPath: str
   return { table, rows, detail: `${count}; larger ID blocks${limit} would have prevented this`, command };
 }
 
-function listProblems({ problems = [] }: StatusReport, wanted: ProblemCode): FindingItem[] {
-  return problems.filter(({ code }) => code === wanted).map(({ reason }) => ({ detail: reason }));
+function describeFaults({ faults = [] }: StatusReport): Observations {
+  const toItem = ({ subject, name, cause }: Fault) => ({ ...subject === "table" && { table: name! }, detail: cause });
+  const groups = Map.groupBy(faults, ({ code }) => code);
+  return Object.fromEntries([...groups].map(([code, group]) => [code, group.map(toItem)]));
+}
+
+/** @param hasStore true if the command's own configuration has a store */
+function checkMissingBackup(report: StatusReport, state: BackupState | undefined, hasStore: boolean): FindingItem[] {
+  const { running, problems = [] } = report;
+  // A running node learns about the other nodes' backups when it connects.
+  if (!state?.hasStore && !state?.snapshot) return (running ? state === undefined : hasStore) ? [] : [{}];
+  const verdict = running ? judgeBackup(state, problems) : undefined;
+  return verdict?.code === "no_backup" ? [{ detail: verdict.cause }] : [];
 }
 
 function observeDatabase(report: StatusReport, settings: DoctorSettings, busyTimeoutMs: number): SchemaResult {

@@ -1,5 +1,6 @@
 /** Defines what `marmot doctor` can find, worst first, with the consequence and remedy of each kind of finding. */
 import { formatCommand, formatCount } from "../core/format.ts";
+import { type Advice, FAULT_ERRORS, FAULT_WARNINGS } from "../state/fault_codes.ts";
 import type { OrphanedRows } from "../state/verify_report.ts";
 
 export type Severity = "error" | "warning";
@@ -16,69 +17,27 @@ export interface FindingItem {
   readonly command?: string;
 }
 
-interface Advice {
-  readonly severity: Severity;
-  /** @param count the number of affected rows if the items have row counts, and otherwise the number of items */
-  readonly title: (count: number) => string;
-  readonly consequence: string;
-  /** @param command returns a Marmot command for this database */
-  readonly remedy: (command: (name: string) => string) => string;
-  /** True if `marmot doctor --fix` applies the remedy. */
-  readonly fixable?: true;
-}
-
 const USE_PROXY = "Run a web site with `marmot serve` and --proxy, so that only one node writes at a time.";
 const USE_SUM = "Or add up the changes of a column that the application only adds to or subtracts from, but never of " +
   "an ID, a state or a total that it recounts:";
 
 const tables = (count: number) => formatCount(count, "table");
 
-/** The keys appear in JSON output and metrics, and must not change. */
-const ADVICE = {
-  site_failing: {
-    severity: "error",
-    title: () => "The proxy is rejecting requests",
-    consequence: "The visitors of this node get errors.",
-    remedy: (command) =>
-      "Make sure that the application runs and answers at --proxy-target. For other causes, read Marmot's log and " +
-      `run: ${command("status")}`,
-  },
-  incomplete_site: {
-    severity: "error",
-    title: () => "This node does not replicate the whole site",
-    consequence: "Its application runs no write requests.",
-    remedy: () => "Correct the cause above. All nodes must list the same databases and --files directories.",
-  },
+/** The keys of both tables appear in JSON output and metrics, and must not change. */
+const ERRORS = {
+  ...FAULT_ERRORS,
   lost_records: {
-    severity: "error",
     title: (count) => `${formatCount(count, "record")} lost in conflicts`,
     consequence: "Two nodes created rows with the same key or UNIQUE value, and only one row of each pair was kept, " +
       "or a node skipped a change while a migration replaced the table's key.",
     remedy: (command) => `Restore or dismiss each lost row: ${command("conflicts")}`,
   },
   renumbered_rows: {
-    severity: "error",
     title: (count) => `${formatCount(count, "row")} renumbered`,
     consequence: "An old ID in a session, a URL or a column without a foreign key can now name another row.",
     remedy: (command) => `Correct what refers to the old IDs, and then dismiss the conflicts: ${command("conflicts")}`,
   },
-  changes_set_aside: {
-    severity: "error",
-    title: () => "Some writes may be only in a kept copy",
-    consequence: "After a restore or a power failure, the node could not tell whether it had already published them.",
-    remedy: () => "Compare the copy with the database, and repeat the missing writes.",
-  },
-  incomplete_tables: {
-    severity: "error",
-    title: (count) => `${tables(count)} with changes that have not reached all nodes`,
-    consequence: "The application sees different data on each node.",
-    remedy: (command) =>
-      "For a function that only the application has, see the warning about triggers and indexes. " +
-      "Wait if a migration is running. With local schemas, run it on every node. With a replicated schema, run " +
-      `this on the node that has the right schema and rows: ${command("schema")} --decide`,
-  },
   differing_rows: {
-    severity: "error",
     title: (count) => `${formatCount(count, "row")} not the same on all nodes`,
     consequence:
       "The application sees different data on each node, and updates do not reach a node that lacks the row. " +
@@ -88,7 +47,6 @@ const ADVICE = {
       `and to confirm the repair: ${command("verify")}`,
   },
   orphaned_rows: {
-    severity: "error",
     title: (count) => `${formatCount(count, "row")} with a foreign key to a missing row`,
     consequence: "The application may fail on these rows or never show them.",
     remedy: (command) =>
@@ -96,7 +54,6 @@ const ADVICE = {
       `because the schema declares no ON DELETE action. If Marmot is running, confirm the repair: ${command("verify")}`,
   },
   colliding_ids: {
-    severity: "error",
     title: (count) => `IDs can collide in ${tables(count)}`,
     consequence: "Two nodes that insert at the same time choose the same ID, and one of the rows is overwritten.",
     remedy: (command) =>
@@ -104,61 +61,17 @@ const ADVICE = {
     fixable: true,
   },
   colliding_keys: {
-    severity: "error",
     title: (count) => `Keys can collide in ${tables(count)} that --fix does not change`,
     consequence: "Two nodes that insert at the same time choose the same key, and one of the rows is overwritten.",
     remedy: () =>
       `${USE_PROXY} Or insert into each table on only one node, or rebuild it with INTEGER PRIMARY KEY AUTOINCREMENT. ` +
       "If it accepts IDs with gaps, `marmot ids --autoincrement TABLE` converts it.",
   },
-  backup_failing: {
-    severity: "error",
-    title: () => "The backup is failing",
-    consequence: "Recent changes cannot be restored from it.",
-    remedy: (command) =>
-      `Correct the cause above; Marmot retries. Then test it: ${command("verify")} --restore --store STORE`,
-  },
-  backup_stale: {
-    severity: "error",
-    title: () => "The backup is out of date",
-    consequence: "No node is backing up the database, so recent changes may not be restorable.",
-    remedy: (command) =>
-      `Start a node with --store. If one is running, run \`marmot status\` on it. To list the nodes: ${
-        command("nodes")
-      }`,
-  },
-  broker_offline: {
-    severity: "warning",
-    title: () => "A broker is offline",
-    consequence: "Replication, the backup and a site's writes continue only while most brokers are reachable.",
-    remedy: (command) =>
-      "Start it or repair the network, and stop no other machine meanwhile. If it is lost, see " +
-      `docs/operate/machines.md. To list the brokers: ${command("nodes")}`,
-  },
-  single_broker: {
-    severity: "warning",
-    title: () => "All nodes depend on one broker",
-    consequence: "If its machine is lost, replication, the backup and a site's writes stop.",
-    remedy: (command) =>
-      "Start every node, and let each machine reach the others' gateway ports through the firewall. Marmot retries. " +
-      `To keep one broker on purpose: ${command("cluster shrink")}`,
-  },
-  unlisted_database: {
-    severity: "warning",
-    title: () => "A database next to the site's is not replicated",
-    consequence: "What the application writes there is lost with this machine, even if the request was confirmed.",
-    remedy: () =>
-      "Correct the application's path, or add the file to the command of every node. Move a copy or a local cache " +
-      "to another directory.",
-  },
-  unused_database: {
-    severity: "warning",
-    title: () => "The application may be using another database",
-    consequence: "Its writes would then be confirmed without reaching any other node.",
-    remedy: () => "Make sure that the application opens the files that Marmot's command lists.",
-  },
+} as const satisfies Record<string, Advice>;
+
+const WARNINGS = {
+  ...FAULT_WARNINGS,
   schema_cache: {
-    severity: "warning",
     title: (count) => `The application may be using an old schema on ${formatCount(count, "node")}`,
     consequence: "A request on another node has changed the schema. An application that caches it, such as " +
       "PocketBase or Directus, can drop new fields from writes and keep old access rules.",
@@ -166,25 +79,16 @@ const ADVICE = {
       "Restart the application on these nodes. If it changes its schema while it runs, use `marmot run --exclusive`.",
   },
   unreplicated_tables: {
-    severity: "warning",
     title: (count) => `${tables(count)} not replicated`,
     consequence: "Each node has different rows in these tables, so the application behaves differently on each.",
     remedy: () => "Remove the cause, or start Marmot with --exclude TABLE if the table is meant to be local.",
   },
   unmatched_patterns: {
-    severity: "warning",
     title: (count) => `${formatCount(count, "table pattern")} without a match`,
     consequence: "If a pattern is mistyped, Marmot replicates other tables than you intended.",
     remedy: () => "Correct the pattern on every node, unless the application creates the table later.",
   },
-  differing_patterns: {
-    severity: "warning",
-    title: (count) => `${formatCount(count, "table")} that only some nodes replicate`,
-    consequence: "The rows of such a table differ between nodes, and verification does not compare them.",
-    remedy: () => "Unless that is intended, start every node with the same --include and --exclude.",
-  },
   uncompared_tables: {
-    severity: "warning",
     title: (count) => `${tables(count)} formerly excluded or renamed, and not yet compared with all nodes`,
     consequence: "Rows that were written during the exclusion or the migration may differ between nodes.",
     remedy: (command) =>
@@ -192,14 +96,12 @@ const ADVICE = {
       `tables. To do so now: ${command("verify")}`,
   },
   contended_unique: {
-    severity: "warning",
     title: (count) => `Two nodes are likely to choose the same UNIQUE value in ${tables(count)}`,
     consequence:
       "If the application takes the next free number or slug on two nodes at once, one of the two rows is deleted.",
     remedy: () => `${USE_PROXY} Or send the requests that create these rows to one node.`,
   },
   application_ids: {
-    severity: "warning",
     title: (count) => `The application appears to choose the IDs in ${tables(count)}`,
     consequence: "If it counts them up, two nodes choose the same ID, and one of the rows is overwritten.",
     remedy: () =>
@@ -207,38 +109,32 @@ const ADVICE = {
       "`marmot run --exclusive` if it counts in memory.",
   },
   restricted_ids: {
-    severity: "warning",
     title: (count) => `AUTOINCREMENT can make inserts fail in ${tables(count)}`,
     consequence: "Each node uses its own blocks of IDs and never reuses one, so the table may reject the next ID.",
     remedy: (command) => `If inserts fail, remove the keyword: ${command("ids")} --revert TABLE`,
   },
   contested_columns: {
-    severity: "warning",
     title: (count) => `Two nodes have changed the same value at once in ${formatCount(count, "column")}`,
     consequence: "Only one change remains. If both wrote the same value, as when each sells one of ten items or " +
       "claims the same job, no conflict is logged.",
     remedy: (command) => `Check the values. ${USE_PROXY} ${USE_SUM} ${command("merge")} TABLE --sum COLUMN`,
   },
   counter_columns: {
-    severity: "warning",
     title: (count) => `Counters can lose increments in ${tables(count)}`,
     consequence: "Marmot replicates a column's new value. If two nodes add to it at once, only one addition remains.",
     remedy: (command) => `${USE_PROXY} ${USE_SUM} ${command("merge")} TABLE --sum COLUMN`,
   },
   timestamp_conflicts: {
-    severity: "warning",
     title: (count) => `${formatCount(count, "conflict")} over a last-modified time only`,
     consequence: "Both edits were kept, but each such pair adds an unresolved conflict, and the earlier time can win.",
     remedy: (command) => `Keep the later time in each column above: ${command("merge")} TABLE --max COLUMN`,
   },
   duplicate_numbers: {
-    severity: "warning",
     title: (count) => `Two nodes can give different rows the same number in ${tables(count)}`,
     consequence: "Both rows are kept, but the application confuses them.",
     remedy: () => `${USE_PROXY} Or write the rows that share a numbering, such as one tree or one study, on one node.`,
   },
   queue_tables: {
-    severity: "warning",
     title: (count) => `Job queues or locks in ${tables(count)}`,
     consequence: "Two nodes can claim the same job or take the same lock, so work can run twice.",
     remedy: () =>
@@ -246,32 +142,27 @@ const ADVICE = {
       "site, or give each node its own queue with --exclude TABLE.",
   },
   proxy_settings: {
-    severity: "warning",
     title: (count) => `The proxy runs without ${formatCount(count, "recommended setting")}`,
     consequence: "The site can be slower or less available than on one machine.",
     remedy: () => "Switch on the settings above. They are the defaults of `marmot serve` for a new cluster.",
   },
   writing_reads: {
-    severity: "warning",
     title: (count) => `The application writes during read requests to ${formatCount(count, "route")}`,
     consequence: "These writes do not hold the write lease, so they can conflict with those of other nodes.",
     remedy: () => "Start Marmot with the options above on every node.",
   },
   blocking_routes: {
-    severity: "warning",
     title: (count) => `Requests to ${formatCount(count, "route")} delay the writes of other nodes`,
     consequence: "While nodes take turns, every write on another node waits for the slowest request on this one.",
     remedy: () => "Start every node with --proxy-forward. Exempt routes that do not write with --proxy-read.",
   },
   unleased_writes: {
-    severity: "warning",
     title: () => "The database is also written without the write lease",
     consequence: "Background threads, jobs and read requests that write can still conflict with other nodes.",
     remedy: () =>
       "Run cron jobs and migrations with `marmot lock`, and workers with `marmot lock --name NAME --with-lease`.",
   },
   application_functions: {
-    severity: "warning",
     title: (count) => `Triggers or indexes need the application in ${tables(count)}`,
     consequence: "Marmot cannot write to these tables, so changes from other nodes are parked and never appear.",
     remedy: () =>
@@ -279,27 +170,16 @@ const ADVICE = {
       "Otherwise, rewrite the trigger, index or generated column with built-in functions, or use --exclude TABLE.",
   },
   unindexed_tables: {
-    severity: "warning",
     title: (count) => `No key and no index in ${tables(count)}`,
     consequence: "Every replicated change scans the table, and concurrent updates of a row keep both versions.",
     remedy: () => "Add a primary key or a UNIQUE index on NOT NULL columns. Any other index avoids the scans.",
   },
   possible_orphans: {
-    severity: "warning",
     title: (count) => `${formatCount(count, "row")} with a foreign key to a row that this node lacks`,
     consequence: "This node is stopped or behind, so the missing rows may still arrive.",
     remedy: () => "Run this command again when the node is running and has caught up.",
   },
-  apply_delay: {
-    severity: "warning",
-    title: () => "Changes from other nodes wait for the application's transactions",
-    consequence: "Marmot commits between them, so that none fails with SQLITE_BUSY. This causes most of the lag.",
-    remedy: () =>
-      "If every transaction that writes starts with BEGIN IMMEDIATE, start Marmot with --max-apply-delay 0ms. " +
-      "Otherwise, make them do so first, or keep transactions shorter.",
-  },
   frequent_connections: {
-    severity: "warning",
     title: () => "The application keeps opening new connections",
     consequence: "Each one parses the whole schema, including Marmot's triggers, so the node serves fewer pages.",
     remedy: () =>
@@ -307,14 +187,12 @@ const ADVICE = {
       "Laravel's connection options. Elsewhere, use a connection pool.",
   },
   lease_triggers: {
-    severity: "warning",
     title: () => "The write lease has left triggers that slow down new connections",
     consequence: "Since `marmot lock` or a proxy first used the lease, a connection costs about 1.7 times as much.",
     remedy: (command) => `To remove them until its next use, run this on each node: ${command("doctor")} --fix`,
     fixable: true,
   },
   separate_migrations: {
-    severity: "warning",
     title: () => "Migrations replicate apart from their rows",
     consequence: "A migration that writes rows can take effect once on each node, or fail on the second.",
     remedy: (command) =>
@@ -323,7 +201,6 @@ const ADVICE = {
       } replicated`,
   },
   exclusive_migrations: {
-    severity: "warning",
     title: () => "Prisma's migrations need the database to themselves",
     consequence: 'Beside the connection of Marmot, they fail with "database is locked".',
     remedy: (command) =>
@@ -332,28 +209,25 @@ const ADVICE = {
       } --maintenance -- COMMAND`,
   },
   free_pages: {
-    severity: "warning",
     title: () => "The database file consists mostly of free pages",
     consequence: "SQLite will reuse the space, but other files cannot. VACUUM shrinks only the file of its own node.",
     remedy: (command) =>
       `Run it on each node that reports this: ${command("lock")} -- sqlite3 -cmd ".timeout 10000" FILE VACUUM`,
   },
   rollback_journal: {
-    severity: "warning",
     title: () => "The database uses a rollback journal",
     consequence: 'Marmot and the application block each other, which causes "database is locked" errors.',
     remedy: () =>
       "Start Marmot with `marmot serve` or --wal. The database and its -wal and -shm files must be on one local disk.",
   },
   no_backup: {
-    severity: "warning",
     title: () => "No continuous backup",
     consequence: "Replication also copies mistakes, such as a wrong DELETE, to every node.",
     remedy: () => "Start at least one node with --store, followed by a directory or an S3, SFTP or WebDAV address.",
   },
 } as const satisfies Record<string, Advice>;
 
-export type FindingKind = keyof typeof ADVICE;
+export type FindingKind = keyof typeof ERRORS | keyof typeof WARNINGS;
 
 /** The items of each kind of finding. A kind without items was not found. An empty item only counts. */
 export type Observations = { readonly [Kind in FindingKind]?: readonly FindingItem[] };
@@ -381,15 +255,17 @@ export interface Findings {
 }
 
 export function listFindingKinds(severity: Severity): FindingKind[] {
-  return (Object.keys(ADVICE) as FindingKind[]).filter((kind) => ADVICE[kind].severity === severity);
+  return Object.keys(severity === "error" ? ERRORS : WARNINGS) as FindingKind[];
 }
 
 /** @param dbPath the database path to use in suggested commands */
 export function buildFindings(observations: Observations, dbPath: string): Findings {
-  const findings = (Object.entries(ADVICE) as [FindingKind, Advice][]).flatMap(([kind, advice]): Finding[] => {
+  const kinds = Object.entries({ ...ERRORS, ...WARNINGS }) as [FindingKind, Advice][];
+  const findings = kinds.flatMap(([kind, advice]): Finding[] => {
     const items = observations[kind] ?? [];
     if (items.length === 0) return [];
-    const { severity, consequence, fixable = false } = advice;
+    const severity = kind in ERRORS ? "error" : "warning";
+    const { consequence, fixable = false } = advice;
     const count = items.reduce((sum, { rows = 1 }) => sum + rows, 0);
     const remedy = advice.remedy((name) => formatCommand(name, dbPath));
     const listed = items.filter(({ table, detail }) => (table ?? detail) !== undefined);

@@ -3,7 +3,6 @@ import { findDatabase } from "../state/data_directory.ts";
 import { readProxyReport } from "../state/proxy_report_file.ts";
 import { readSite } from "../state/site_file.ts";
 import { formatCommand, formatCount } from "../core/format.ts";
-import { findSiteFailure } from "../core/proxy_report.ts";
 import type { StatusReport } from "../state/status.ts";
 import type { Observations } from "./findings.ts";
 
@@ -20,10 +19,8 @@ export function checkProxy({ running, proxy, lease }: StatusReport, isConfigured
   const outside = lease?.writesOutside ?? 0;
   const rules = new Set([...proxy?.writingRoutes.map(({ rule }) => rule) ?? [], ...proxy?.peerWritingRoutes ?? []]);
   const routes = [...rules].map((rule) => ({ detail: `--proxy-write "${rule}"` }));
-  const failure = findSiteFailure({ running, proxy });
   return {
     ...COVERED,
-    site_failing: failure === undefined ? [] : [{ detail: failure }],
     schema_cache: running ? proxy?.staleSchemaNodes?.map((detail) => ({ detail })) ?? [] : [],
     // Any insert can collide, so a single writer without the lease brings this risk back.
     ...outside === 0 && { colliding_ids: [] },

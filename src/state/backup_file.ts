@@ -35,6 +35,14 @@ export interface BackupStop {
 
 /** An idle archive advances every minute, and another node takes over from a lost archiver in half a minute. */
 const MAX_SILENCE_MS = 180_000;
+/** A node with parked changes postpones its snapshot for three intervals, and a snapshot takes time to store. */
+const STALE_INTERVALS = 3;
+const STALE_GRACE_MS = 600_000;
+/** A broker failover ends well within the first time, and a machine's reboot within the second. */
+const OUTAGE_GRACE_MS = 60_000;
+const STOPPED_GRACE_MS = 900_000;
+/** After this long, a node without a store assumes that the backup was turned off on purpose. */
+const ABANDONED_MS = 7 * 24 * 3_600_000;
 
 export const BACKUP_STOP_REASONS: Record<BackupStop["cause"], string> = {
   broker: "the broker is unavailable",
@@ -55,6 +63,30 @@ export function findBackupStop(state: BackupState | undefined, problems: readonl
   if (writers === "none") return { cause: "no_store", since: restorableUntil };
   if (writers === "stopped") return { cause: "stopped", since: advancedAt ?? restorableUntil };
   return advancedAt && msSince(advancedAt) > MAX_SILENCE_MS ? { cause: "silent", since: advancedAt } : undefined;
+}
+
+/** Judges how long a running node's backup has lacked changes. One that was turned off is `no_backup`. */
+export function judgeBackup(
+  state: BackupState | undefined,
+  problems: readonly Problem[],
+): { readonly code: "backup_failing" | "backup_stale" | "no_backup"; readonly cause: string } | undefined {
+  // A failing task has its own problem, which names the cause.
+  if (!(state?.hasStore || state?.snapshot) || problems.some(({ code }) => code === "backup_failing")) return undefined;
+  const { snapshot, behindSince, everyMs, hasStore } = state;
+  const toCode = (ms: number) => ms > ABANDONED_MS && !hasStore ? "no_backup" : "backup_stale";
+  const stop = findBackupStop(state, problems);
+  if (stop !== undefined) {
+    const [cause, stoppedMs] = [BACKUP_STOP_REASONS[stop.cause], msSince(stop.since)];
+    // A node without a store may be the only one that has lost the broker.
+    if (stop.cause === "broker") {
+      return hasStore && stoppedMs > OUTAGE_GRACE_MS ? { code: "backup_failing", cause } : undefined;
+    }
+    if (stop.cause === "no_store" || stoppedMs > STOPPED_GRACE_MS) return { code: toCode(stoppedMs), cause };
+  }
+  const behindMs = behindSince === undefined ? 0 : msSince(behindSince);
+  if (behindMs <= STALE_INTERVALS * everyMs + STALE_GRACE_MS) return undefined;
+  const last = snapshot && `the last snapshot was stored in ${snapshot.store} at ${snapshot.time}`;
+  return { code: toCode(behindMs), cause: last ?? "no snapshot has been stored yet" };
 }
 
 const backupFilePath = ({ folder }: Pick<NodePlace, "folder">) => join(folder, "backup.json");

@@ -21,6 +21,6 @@ function describeShortage(path: string): string | undefined {
   if (stats === undefined) return undefined;
   // File systems without a fixed capacity report totals of zero.
   const { blocks, bavail, bsize, files, ffree } = stats;
-  if (blocks > 0 && bavail >= 0 && bavail * bsize < MIN_FREE_BYTES) return `${bavail * bsize} bytes free`;
+  if (blocks > 0 && bavail >= 0 && bavail * bsize < MIN_FREE_BYTES) return `under ${MIN_FREE_BYTES} bytes free`;
   return files > 0 && ffree === 0 ? "no free inodes" : undefined;
 }

@@ -1,9 +1,9 @@
 /** Implements `marmot status --check`, whose exit code says whether the node replicates and serves its site. */
-import { msSince, type Problem } from "../core/problems.ts";
-import { findSiteFailure } from "../core/proxy_report.ts";
+import { isBrokerOutage, msSince, type Problem } from "../core/problems.ts";
 import type { Clock } from "../core/runtime_interface.ts";
+import { formatFault } from "./faults.ts";
 import { describeBacklog } from "./file_backlog.ts";
-import { listIncomplete, readStatus, type StatusReport } from "./status.ts";
+import { listStops, readStatus, type StatusReport } from "./status.ts";
 import { describeStartup } from "./startup.ts";
 
 /** Shorter faults are not reported, so that restarting Marmot, its broker or the machine does not raise an alert. */
@@ -13,17 +13,13 @@ export const POLL_INTERVAL_MS = 250;
 export const STATUS_LAG_MS = 1_000;
 /** A node whose status file is older than this is unresponsive. It normally writes the file several times as often. */
 const MAX_STATUS_AGE_MS = 60_000;
+/** The errors that pass the check, because the node replicates and serves its site despite them. */
+const PASSING_ERRORS = ["backup_failing", "backup_stale", "missing_uploads", "broker_down", "verification_unanswered"];
 
 export interface Health {
   readonly report: StatusReport;
   /** A one-line description of the main fault, or undefined if the node is healthy. */
   readonly failure: string | undefined;
-}
-
-interface Fault {
-  readonly reason: string;
-  /** How long the fault has lasted, or 0 if unknown. */
-  readonly ageMs: number;
 }
 
 /**
@@ -34,14 +30,9 @@ interface Fault {
 export async function checkHealth(dbPath: string, { now, sleep }: Clock, signal: AbortSignal): Promise<Health> {
   for (const start = now();; await sleep(POLL_INTERVAL_MS, signal)) {
     const report = await readStatus(dbPath);
-    const faults = findFaults(report).toSorted((a, b) => b.ageMs - a.ageMs);
-    const site = findSiteFailure(report);
-    if (site !== undefined) faults.unshift({ reason: `site: ${site}`, ageMs: 0 });
-    const [first, ...others] = faults;
-    if (first === undefined) return { report, failure: undefined };
-    const more = others.length === 0 ? "" : ` (and ${others.length} more; see marmot status)`;
-    const limit = first.ageMs >= GRACE_MS ? STATUS_LAG_MS : GRACE_MS;
-    if (now() - start >= limit) return { report, failure: `${first.reason}${more}` };
+    const { reason, ageMs = 0 } = findFailure(report) ?? {};
+    const limit = ageMs >= GRACE_MS ? STATUS_LAG_MS : GRACE_MS;
+    if (reason === undefined || now() - start >= limit) return { report, failure: reason };
   }
 }
 
@@ -52,37 +43,26 @@ export function describeSilence(silentMs: number): string | undefined {
 }
 
 export function formatProblem(problem: Problem): string {
-  return `${formatSubject(problem)}: ${problem.reason}`;
+  return formatFault({ ...problem, cause: problem.reason });
 }
 
-function formatSubject({ subject, name }: Problem): string {
-  return name === null ? subject : `${subject} ${name}`;
-}
-
-function findFaults(report: StatusReport): Fault[] {
-  // Reported alone: the status file is stale, and other faults are likely to be consequences.
-  if (report.diskFull !== undefined) return [{ reason: `node: ${report.diskFull}`, ageMs: 0 }];
-  if (!report.running) return [{ reason: `Marmot is not running on ${report.db}`, ageMs: 0 }];
-  if (report.starting !== undefined) return [{ reason: describeStartup(report.starting), ageMs: 0 }];
-  const { problems = [], silentMs = 0 } = report;
-  const silence = describeSilence(silentMs);
-  if (silence !== undefined) return [{ reason: silence, ageMs: silentMs }];
-  const blocking = problems.filter(({ stands, code }) => stands || code === "changes_set_aside");
-  const faults = blocking.map((problem): Fault => ({
-    reason: formatProblem(problem),
-    ageMs: msSince(problem.since),
-  }));
-  // Add faults that the node has not yet listed as problems. Older versions report faults only in these fields.
-  const reported = new Set(blocking.map((problem) => formatSubject(problem).toLowerCase()));
-  const candidates = [
-    ...report.stops.map((reason) => ({ name: "node", reason })),
-    ...report.shards.map(({ stream, stopped }) => ({ name: `shard ${stream}`, reason: stopped })),
-    ...listIncomplete(report).map(({ table, reason }) => ({ name: `table ${table}`, reason })),
-  ];
-  for (const { name, reason } of candidates) {
-    if (reason !== null && !reported.has(name.toLowerCase())) faults.push({ reason: `${name}: ${reason}`, ageMs: 0 });
+function findFailure(report: StatusReport): { readonly reason: string; readonly ageMs?: number } | undefined {
+  const { faults = [], problems = [], silentMs = 0 } = report;
+  // A full disk explains why the node has stopped or is silent.
+  if (report.diskFull === undefined) {
+    if (!report.running) return { reason: `Marmot is not running on ${report.db}` };
+    if (report.starting !== undefined) return { reason: describeStartup(report.starting) };
+    const silence = describeSilence(silentMs);
+    if (silence !== undefined) return { reason: silence, ageMs: silentMs };
   }
-  if (faults.length === 0 && !report.connected) faults.push({ reason: "broker: no connection", ageMs: 0 });
-  if (report.files?.behind) faults.push({ reason: `uploads: ${describeBacklog(report.files)}`, ageMs: 0 });
-  return faults;
+  const errors = faults.filter(({ code, severity }) => severity === "error" && !PASSING_ERRORS.includes(code));
+  // A node without its broker does not replicate, even where that is normal.
+  const outages = problems.filter(isBrokerOutage).map((problem) => ({ ...problem, cause: problem.reason }));
+  const [first, ...others] = [...errors, ...outages].sort((a, b) => (a.since ?? "").localeCompare(b.since ?? ""));
+  const more = others.length === 0 ? "" : ` (and ${others.length} more; see marmot status)`;
+  if (first !== undefined) return { reason: formatFault(first) + more, ageMs: first.since ? msSince(first.since) : 0 };
+  if (!report.connected) return { reason: "broker: no connection" };
+  // The oldest versions report no problems, only stops.
+  const reason = report.files?.behind ? `uploads: ${describeBacklog(report.files)}` : listStops(report)[0];
+  return reason === undefined ? undefined : { reason };
 }

@@ -37,9 +37,10 @@ import type { LeaseUse } from "../core/write_lease_interface.ts";
 import { fold } from "../sqlite/driver/quote.ts";
 import { describeBacklog, type FileBacklog, readBacklogReport } from "./file_backlog.ts";
 import { COMMIT_WAITS, type CommitWaitReason } from "./commit_request.ts";
+import { type Fault, formatFault, listFaults } from "./faults.ts";
 import { findFullDisk } from "./full_disk.ts";
 import { formatPosition, readPosition } from "./position.ts";
-import { findSiteFailure, PROXY_OUTCOMES, type ProxyReport, type ProxyStatus } from "../core/proxy_report.ts";
+import { PROXY_OUTCOMES, type ProxyReport, type ProxyStatus } from "../core/proxy_report.ts";
 import { readProxyReport } from "./proxy_report_file.ts";
 import { type LastVerified, readVerifyFile } from "./verify_report.ts";
 import { writeFileAtomic } from "../runtime/atomic_file.ts";
@@ -113,6 +114,8 @@ export interface NodeStatus {
   readonly excluded: readonly { readonly name: string; readonly reason: string }[];
   /** Active problems, including warnings that do not block replication yet. */
   readonly problems?: readonly Problem[];
+  /** Present with --broker never. It is true until the node has been offline for half of the retention. */
+  readonly mayBeOffline?: boolean | undefined;
   /** Event counts since the node started, such as how often capture was resumed for a table. */
   readonly events?: readonly EventCount[];
   /** Row counts since the node started. Tables without traffic are omitted. */
@@ -171,8 +174,8 @@ export interface StatusReport extends Omit<NodeStatus, "id" | "pid" | "onlyReade
   readonly restored?: string | undefined;
   /** The time and result of the last completed verification. */
   readonly verified?: LastVerified | undefined;
-  /** Active problems, as in `NodeStatus`. Empty while Marmot is not running. */
-  readonly problems?: readonly Problem[];
+  /** What is wrong with the node, worst first. */
+  readonly faults?: readonly Fault[];
   /** The tables with a capture gap whose repair has not ended. Absent if there are none. */
   readonly unrepaired?: readonly string[];
   /** Absent while Marmot is not running, and if the cluster has never used the write lease. */
@@ -276,7 +279,7 @@ export function readStatus(dbPath: string, busyTimeoutMs: number = BUSY_TIMEOUT_
  */
 export function readStatusInProcess<T>(
   dbPath: string,
-  current: Pick<NodeStatus, "rows" | "parked">,
+  current: Pick<NodeStatus, "rows" | "parked" | "problems" | "mayBeOffline">,
   readExtra: (db: Database, shards: readonly ShardStatus[]) => T,
   busyTimeoutMs: number = BUSY_TIMEOUT_MS,
 ): [StatusReport, T | undefined] {
@@ -290,7 +293,7 @@ export function readStatusInProcess<T>(
     parked,
     conflicts: counts.conflicts.read(db, performance.now()),
   });
-  return buildReport(dbPath, busyTimeoutMs, count, readExtra);
+  return buildReport(dbPath, busyTimeoutMs, count, readExtra, current);
 }
 
 /** Counts pending changes, parked changes and conflicts by scanning all of them. */
@@ -303,6 +306,7 @@ function buildReport<T>(
   busyTimeoutMs: number,
   count: typeof countByScanning,
   readExtra: (db: Database, shards: readonly ShardStatus[]) => T,
+  current?: Pick<NodeStatus, "problems" | "mayBeOffline">,
 ): [StatusReport, T | undefined] {
   const place = findDatabase(dbPath, false);
   const running = isRunning(place);
@@ -312,6 +316,7 @@ function buildReport<T>(
   const [stored, extra] = readStoredStatus(place, busyTimeoutMs, count, (db) => readExtra(db, last?.shards ?? []));
   const isCurrent = running && last !== undefined && last.ended !== true;
   const starting = isCurrent ? undefined : readStartupStep(place);
+  const { problems, mayBeOffline } = current ?? (isCurrent ? last : {});
   const copies = listCopies(place.folder);
   const backup = readBackupFile(place);
   const backupStop = isCurrent && findBackupStop(backup, last.problems ?? []);
@@ -348,6 +353,8 @@ function buildReport<T>(
     ...proxy && { proxy },
     verified: readVerifyFile(place).last,
     problems: isCurrent ? [...last.problems ?? [], ...listSetAside(place.folder)] : [],
+    faults: listFaults(place, { ...stored, problems, mayBeOffline }),
+    ...mayBeOffline !== undefined && { mayBeOffline },
     events: last?.events ?? [],
     rows: last?.rows ?? [],
     locks: last?.locks ?? { waits: 0, ms: 0 },
@@ -473,20 +480,7 @@ export function describeDroppedConflicts(count: number): string {
  * @param main the report of the site's main database, whose process, broker, lease and problems are not repeated
  */
 export function formatStatus(report: StatusReport, main?: StatusReport): string {
-  const { problems = [], events = [] } = report;
-  const isRepeated = ({ name, reason }: Problem) =>
-    name === null && main?.problems?.some((one) => one.reason === reason);
-  const unprinted = new Set(problems.filter((problem) => !isRepeated(problem)));
-  const since = (wantedSubject: Problem["subject"], wantedName: string, wantedReason: string) => {
-    const found = [...unprinted].find(({ subject, name, reason }) =>
-      // For a parked table, the database may hold an older reason and a lowercase name.
-      subject === wantedSubject && (name ?? "").toLowerCase() === wantedName.toLowerCase() &&
-      (wantedSubject === "table" || reason === wantedReason)
-    );
-    if (found === undefined) return "";
-    unprinted.delete(found);
-    return ` since ${found.since}`;
-  };
+  const { faults = [], events = [] } = report;
   const lines = [
     ...formatIdentityLines(report),
     ...formatProcessLines(report).filter((line) => main === undefined || !formatProcessLines(main).includes(line)),
@@ -495,11 +489,8 @@ export function formatStatus(report: StatusReport, main?: StatusReport): string 
     const behind = behindSeconds === 0 ? "" : ` (${behindSeconds} s behind)`;
     const isStarting = publisher === "starting" || publisher === "marking";
     const state = !isStarting ? publisher : report.connected ? "starting" : "disconnected";
-    lines.push(
-      `shard      ${stream} cursor ${cursor} of ${end}${behind}, publisher ${state}${
-        stopped === null ? "" : `; stopped${since("shard", stream, stopped)}: ${stopped}`
-      }`,
-    );
+    const stop = stopped === null ? "" : `; stopped: ${stopped}`;
+    lines.push(`shard      ${stream} cursor ${cursor} of ${end}${behind}, publisher ${state}${stop}`);
   }
   const total = report.pending.reduce((sum, { entries }) => sum + entries, 0);
   const tables = report.pending.map(({ table, entries }) => `${table} ${entries}`).join(", ");
@@ -507,32 +498,28 @@ export function formatStatus(report: StatusReport, main?: StatusReport): string 
   if (report.files !== undefined) lines.push(`uploads    ${describeBacklog(report.files)}`);
   if (report.position) lines.push(`position   ${report.position}`);
   if (report.commitWait) lines.push(`commit     waits for ${COMMIT_WAITS[report.commitWait]}`);
-  for (const table of report.unrepaired ?? []) lines.push(`repairing  ${table}: ${UNREPAIRED_REASON}`);
   if (report.migration) lines.push(`migration  ${describeMigration(report.migration)}`);
   if (report.lease && !main) lines.push(`lease      ${describeLease(report.lease, report.node)}`);
   if (report.running && report.proxy !== undefined) lines.push(`proxy      ${describeRequests(report.proxy)}`);
   for (const { rule, share } of report.running ? report.proxy?.autoRoutes ?? [] : []) {
     lines.push(`route      ${rule} gets the lease: ${Math.round(100 * share)}% of this node's reads`);
   }
-  const siteFailure = findSiteFailure(report);
-  if (siteFailure !== undefined) lines.push(`problem    site: ${siteFailure}`);
   if (report.running && report.proxy?.forwarded !== undefined) {
     const { sent, received } = report.proxy.forwarded;
     lines.push(`forwarded  requests: ${sent} to other nodes, ${received} from other nodes`);
   }
-  for (const { table, changes, reason } of report.parked) {
-    lines.push(`parked     ${table}: ${changes} changes${since("table", table, reason)}: ${reason}`);
-  }
+  for (const { table, changes } of report.parked) lines.push(`parked     ${table}: ${changes} changes`);
   for (const copy of report.copies ?? []) lines.push(`copy       ${copy}: delete it once you need nothing from it`);
   for (const { table, next } of report.largeIds ?? []) {
     lines.push(
       `ids        ${table}: next ID is ${next}; clients that use 32-bit integers cannot read IDs above ${2 ** 31 - 1}`,
     );
   }
-  if (report.diskFull !== undefined) lines.push(`problem    ${report.diskFull}`);
-  for (const reason of report.stops) lines.push(`stopped    ${reason}${since("node", "", reason)}`);
-  for (const { subject, name, reason, since } of unprinted) {
-    lines.push(`problem    ${subject}${name === null ? "" : ` ${name}`} since ${since}: ${reason}`);
+  for (const reason of report.running ? [] : report.stops) lines.push(`stopped    ${reason}`);
+  const own = faults.filter(({ name, cause }) => name || !main?.faults?.some((one) => one.cause === cause));
+  for (const [code, group] of Map.groupBy(own, ({ code }) => code)) {
+    for (const one of group) lines.push(`problem    ${formatFault(one)}${one.since ? ` (since ${one.since})` : ""}`);
+    lines.push(`remedy     ${code}: ${group[0]!.remedy}`);
   }
   lines.push(...main === undefined ? formatClusterLine(report) : [], ...formatConsistencyLines(report));
   for (const { event, times, last } of events) {
@@ -551,9 +538,11 @@ function formatIdentityLines(report: StatusReport): string[] {
 }
 
 /** Says whether the cluster can lose a machine, which only a running node knows. */
-export function formatClusterLine({ alone, redundancy, problems }: StatusReport): string[] {
+export function formatClusterLine({ alone, redundancy, problems, mayBeOffline }: StatusReport): string[] {
   if (alone) return ["cluster    1 node: this node is alone, so no other node has its rows"];
-  if (problems?.some(isBrokerOutage)) return ["cluster    the broker is unavailable, so this node does not replicate"];
+  const outage = problems?.find(isBrokerOutage);
+  if (outage && mayBeOffline) return [`cluster    offline since ${outage.since}: ${outage.reason}`];
+  if (outage) return ["cluster    the broker is unavailable, so this node does not replicate"];
   return redundancy === undefined ? [] : [`cluster    ${redundancy.description}`];
 }
 
@@ -597,13 +586,13 @@ export function combineLeases(reports: readonly Pick<StatusReport, "lease">[]): 
   };
 }
 
-const UNREPAIRED_REASON = "its rows were written without triggers, and have not been compared with another node yet";
-
-/** Lists the tables that lack other nodes' changes, or have changes that the change log does not show. */
-export function listIncomplete(
-  { parked, unrepaired = [] }: Pick<StatusReport, "parked" | "unrepaired">,
-): { table: string; reason: string }[] {
-  return [...parked, ...unrepaired.map((table) => ({ table, reason: UNREPAIRED_REASON }))];
+/** Lists the reasons why the node, or one of its shards or tables, is not replicating. */
+export function listStops({ stops, shards, parked }: Pick<NodeStatus, "stops" | "shards" | "parked">): string[] {
+  return [
+    ...stops,
+    ...shards.flatMap(({ stream, stopped }) => stopped === null ? [] : [`${stream}: ${stopped}`]),
+    ...parked.map(({ table, reason }) => `${table}: ${reason}`),
+  ];
 }
 
 export function describeMigration({ node, phase, bytes, totalBytes }: MigrationStatus): string {

@@ -13,6 +13,8 @@ export interface LastVerified {
   readonly differences: number;
   /** The number of nodes that did not respond. Absent in summaries from older versions. */
   readonly silent?: number;
+  /** The names of those among them that were running. Absent if there are none. */
+  readonly unanswered?: readonly string[];
   /** The orphaned rows on the verifying node. Absent if they have never been checked. */
   readonly orphans?: readonly OrphanedRows[] | undefined;
 }

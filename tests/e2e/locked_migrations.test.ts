@@ -90,7 +90,10 @@ shardedTest(
     await cluster.settled();
     await b.stop();
     await a.app.script(RELEASE);
-    await waitUntil("the gap is known", async () => /repairing +price/.test((await marmot("status", a)).stdout));
+    await waitUntil(
+      "the gap is known",
+      async () => /table price\w*: its rows/.test((await marmot("status", a)).stdout),
+    );
     const checks = [marmot("wait", a, "--timeout", "2s"), marmot("status", a, "--check"), marmot("doctor", a)];
     for (const { code, stdout, stderr } of await Promise.all(checks)) {
       assert.equal(code, 1);

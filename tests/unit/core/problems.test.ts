@@ -5,6 +5,8 @@ import { ConflictLogger, InstallLogger } from "../../../src/replication/event_lo
 import { Problems } from "../../../src/core/problems.ts";
 import { systemRuntime } from "../../../src/runtime/system_runtime.ts";
 import type { ConflictKind } from "../../../src/sqlite/metadata/conflicts.ts";
+import type { NodePlace } from "../../../src/state/data_directory.ts";
+import { listFaults } from "../../../src/state/faults.ts";
 import { formatStatus, type StatusReport } from "../../../src/state/status.ts";
 import { monitorStreamSizes } from "../../../src/replication/stream/size_monitor.ts";
 import { createProblems, createRecordingLog } from "../../harness/recording_log.ts";
@@ -211,12 +213,17 @@ test("the status prints each problem once, with its start time", () => {
     problem("table", "Users", "no column y"),
   ];
   const formatLines = (status: StatusReport) => formatStatus(status).split("\n").slice(4);
-  assert.deepEqual(formatLines({ ...report, problems }), [
-    `shard      changes-1 cursor 1 of 2, publisher ready; stopped since ${since}: a gap`,
+  const faults = listFaults({ dbPath: "my.db", folder: "my.db-marmot" } as NodePlace, { ...report, problems });
+  assert.deepEqual(formatLines({ ...report, faults }), [
+    "shard      changes-1 cursor 1 of 2, publisher ready; stopped: a gap",
     "pending    0",
-    `parked     users: 3 changes since ${since}: no column x`,
-    `stopped    the disk is full since ${since}`,
-    `problem    shard changes-1 since ${since}: nearly full`,
+    "parked     users: 3 changes",
+    `problem    node: the disk is full (since ${since})`,
+    `problem    shard changes-1: a gap (since ${since})`,
+    `problem    shard changes-1: nearly full (since ${since})`,
+    `remedy     replication_blocked: ${faults[0]!.remedy}`,
+    `problem    table Users: no column y (since ${since})`,
+    `remedy     incomplete_tables: ${faults[3]!.remedy}`,
     "backup     no continuous backup",
   ]);
   assert.deepEqual(formatLines(report).filter((line) => line.includes("since")), []);

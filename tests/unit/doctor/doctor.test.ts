@@ -4,8 +4,6 @@ import { existsSync } from "node:fs";
 import { test } from "node:test";
 import { SNAPSHOT_KEY } from "../../../src/snapshot/scheduler.ts";
 import { NODES_KEY } from "../../../src/cluster/status_poll.ts";
-import type { Problem } from "../../../src/core/problems.ts";
-import { checkBackup } from "../../../src/doctor/backup_check.ts";
 import { DEFAULT_SETTINGS, type DoctorSettings, examine } from "../../../src/doctor/examine.ts";
 import type { FindingKind, Findings } from "../../../src/doctor/findings.ts";
 import { formatFindings } from "../../../src/doctor/format.ts";
@@ -13,7 +11,7 @@ import { findOrphans } from "../../../src/doctor/orphan_check.ts";
 import { checkProxy, checkProxySettings } from "../../../src/doctor/proxy_check.ts";
 import { readExaminedReport } from "../../../src/http/dashboard_state.ts";
 import { renderMetrics } from "../../../src/http/metrics.ts";
-import { type BackupState, readBackupFile } from "../../../src/state/backup_file.ts";
+import { type BackupState, judgeBackup, readBackupFile } from "../../../src/state/backup_file.ts";
 import type { StatusReport } from "../../../src/state/status.ts";
 import { waitUntil } from "../../harness/cluster.ts";
 import { corePair } from "../../harness/core_pair.ts";
@@ -283,24 +281,13 @@ test("a node without a store learns about another node's snapshots, and since wh
 
 test("a backup is stale only if it has lacked changes for several intervals", () => {
   const snapshot = { time: "2020-01-01T00:00:00.000Z", store: "/mnt/backup" };
-  const check = (behindHours: number | undefined, state: Partial<BackupState> = {}, running = true) => {
+  const check = (behindHours: number | undefined, state: Partial<BackupState> = {}) => {
     const behindSince = behindHours === undefined ? undefined : new Date(Date.now() - behindHours * HOUR_MS).toJSON();
     const all = { hasStore: false, everyMs: HOUR_MS, snapshot, behindSince, ...state };
-    return Object.keys(checkBackup({ running }, all, false)).join();
+    return judgeBackup(all, [])?.code ?? "";
   };
-  assert.deepEqual([check(undefined), check(2), check(4), check(4, {}, false)], ["", "", "backup_stale", ""]);
+  assert.deepEqual([check(undefined), check(2), check(4)], ["", "", "backup_stale"]);
   assert.equal(check(4, { everyMs: 24 * HOUR_MS }), "");
   assert.equal(check(4, { hasStore: true, snapshot: undefined }), "backup_stale");
   assert.deepEqual([check(200), check(200, { hasStore: true })], ["no_backup", "backup_stale"]);
-});
-
-test("a problem with the store is a failing backup, and other problems are not", () => {
-  const problem: Problem = { subject: "node", name: null, reason: "store is full", since: "", times: 1, stands: false };
-  assert.deepEqual(checkBackup({ running: true, problems: [problem] }, undefined, false), {});
-  assert.deepEqual(
-    checkBackup({ running: true, problems: [{ ...problem, code: "backup_failing" }] }, undefined, false),
-    {
-      backup_failing: [{ detail: "store is full" }],
-    },
-  );
 });

@@ -9,10 +9,9 @@ import { removeFromDirectory } from "../../../src/cluster/node_directory.ts";
 import { NODES_KEY } from "../../../src/cluster/status_poll.ts";
 import type { StreamReplica } from "../../../src/core/change_stream_interface.ts";
 import type { Problem } from "../../../src/core/problems.ts";
-import { checkBackup } from "../../../src/doctor/backup_check.ts";
 import { addFindings, DEFAULT_SETTINGS } from "../../../src/doctor/examine.ts";
 import { systemRuntime } from "../../../src/runtime/system_runtime.ts";
-import { type BackupState, findBackupStop } from "../../../src/state/backup_file.ts";
+import { type BackupState, findBackupStop, judgeBackup } from "../../../src/state/backup_file.ts";
 import { formatStatus, readStatus } from "../../../src/state/status.ts";
 import { waitUntil } from "../../harness/cluster.ts";
 import { memoryCluster, type MemoryMember } from "../../harness/memory_cluster.ts";
@@ -78,7 +77,7 @@ test("one broker is a fact, and becomes a warning while the nodes fail to form a
   assert.deepEqual(await listFindings(a), ["warning no_backup"]);
   topology.obstacle = "a cannot reach the gateway of c";
   await NODES_KEY.update(cluster.registry, (nodes) => nodes.toReversed());
-  await waitForStatus(a, /^problem +broker .*: no broker cluster has formed: a cannot reach the gateway of c$/m);
+  await waitForStatus(a, /^problem +broker: no broker cluster has formed: a cannot reach the gateway of c /m);
   assert.deepEqual(await listFindings(a), ["warning single_broker", "warning no_backup"]);
 });
 
@@ -114,8 +113,7 @@ test("a backup that has stopped becomes an error once a failover or a reboot wou
     const outage: Problem = { subject: "broker", name: null, reason: "lost", since, times: 1, stands: true };
     const problems = outageMinutes === undefined ? [] : [outage];
     const backupStop = findBackupStop(state, problems);
-    const found = checkBackup({ running: true, problems, ...backupStop && { backupStop } }, state, false);
-    return [backupStop?.cause ?? "current", ...Object.keys(found)].join();
+    return [backupStop?.cause ?? "current", judgeBackup(state, problems)?.code ?? []].flat().join();
   };
   assert.equal(check({}), "current");
   assert.equal(check({ restorableUntil: minutesAgo(600) }), "current", "the archiver's clock may be slow");
@@ -126,7 +124,7 @@ test("a backup that has stopped becomes an error once a failover or a reboot wou
   assert.equal(check({ hasStore: true }, 0), "broker");
   assert.equal(check({ hasStore: true }, 2), "broker,backup_failing");
   assert.equal(check({ advancedAt: minutesAgo(60) }, 60), "broker", "the others may still be backing up");
-  assert.equal(check({ snapshot: undefined, restorableUntil: undefined, writers: "none" }, 2), "current,no_backup");
+  assert.equal(check({ snapshot: undefined, restorableUntil: undefined, writers: "none" }, 2), "current");
 });
 
 test("a command finds a node by each name that the dashboard can show, unless it is ambiguous", () => {

@@ -115,7 +115,10 @@ test("fails on a full disk although the status file shows no problem", async (co
   await withNode(async ({ check }) => {
     await until(async () => (await check())[1] === 0);
     await disk.fill();
-    assert.match((await check(() => disk.fill()))[0] ?? "", /^node: the disk is full \(\d+ bytes free at .*my\.db\)/);
+    assert.match(
+      (await check(() => disk.fill()))[0] ?? "",
+      /^node: the disk is full \(under \d+ bytes free at .*my\.db\)/,
+    );
     await disk.free();
     await until(async () => (await check())[0] === undefined);
   }, `${disk.path}/my.db`);
