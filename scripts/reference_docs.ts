@@ -44,7 +44,7 @@ const COMMAND_GUIDES: Readonly<Record<string, string>> = {
   keyless: "[the switch for old clusters](../operate/upgrade.md#replicate-tables-without-a-primary-key)",
   lock: "[Jobs and migrations](../site/requests.md#jobs-and-migrations)",
   merge: "[the merge rules](../plain/rules.md#the-rules)",
-  import: "[Import a database](../site/deploy.md#import-a-database)",
+  import: "[Import a database](../operate/recover.md#import-a-database)",
   reload: "[Restarts and reloads](../site/deploy.md#restarts-and-reloads)",
   restore: "[Restore to a file](../operate/recover.md#restore-to-a-file)",
   schema: "[the schema modes](../plain/migrations.md)",

@@ -1,4 +1,4 @@
-/** Defines how the proxies of different nodes find and reach each other. See docs/internals/forwarding.md. */
+/** Defines how the proxies of different nodes find and reach each other. See docs/internals/proxy.md. */
 
 /** Reaches every mailbox since version 0.8, including that of the sender. */
 export const BROADCAST_ADDRESS = "0000000000000000";

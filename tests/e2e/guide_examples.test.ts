@@ -100,7 +100,7 @@ test("the examples in the guides print what the pages show", async (context) => 
   await using examples = new Examples(folder);
   await examples.run("a", `sqlite3 app.db "${DATABASE}"`);
   await examples.follow("operate/monitor", "Check a database");
-  await examples.follow("operate/monitor", "Apply the safe remedies");
+  await examples.follow("operate/upgrade", "Keep IDs apart");
 
   await examples.run("a", `sqlite3 app.db "${COUNTERS}; INSERT INTO counters VALUES ('issues', 10)"`);
   const gateway = `127.0.0.1:${await freePort()}`;

@@ -100,7 +100,7 @@ test("the library's change feed yields changes from other nodes until the node s
   const connect = () => connectBroker({ urls: [server!.url] }, log);
   const node = await startNode({ dbPath: a.path, connect, runtime: systemRuntime(log) });
   const printed: unknown[][] = [];
-  const [example] = findCodeBlocks("ts", "Follow changes from other nodes");
+  const [example] = findCodeBlocks("ts", "Change feed");
   const AsyncFunction = Object.getPrototypeOf(async () => {}).constructor;
   const following: Promise<void> = new AsyncFunction("node", "console", example)(node, {
     log: (...words: unknown[]) => printed.push(words),

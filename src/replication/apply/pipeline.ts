@@ -6,7 +6,7 @@
  * 3. Write (row_writes.ts).
  * 4. Record the conflict (conflict_recorder.ts).
  *
- * A change to a row that nothing newer concerns goes directly to step 3. See docs/internals/apply.md.
+ * A change to a row that nothing newer concerns goes directly to step 3. See docs/internals/replication.md.
  */
 import { rejectRowErrors } from "../../sqlite/writer/row_rejection.ts";
 import { type Change, type Key, OP_DELETE, OP_INSERT } from "../../wire/change.ts";

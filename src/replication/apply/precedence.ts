@@ -1,6 +1,6 @@
 /**
  * Decides what a change does to a row that also has newer local changes, and which conflict that causes. The decision
- * is a pure function, and the same for live, parked, replayed and snapshot changes. See docs/internals/apply.md.
+ * is a pure function, and the same for live, parked, replayed and snapshot changes. See docs/internals/replication.md.
  *
  * A pending entry follows the change in the stream and will win on every node, so it normally takes precedence here too
  * (I1). The exception is a pending update of a row that the change deletes. Leased changes pass through

@@ -1,6 +1,6 @@
 /**
  * Decides when work follows the lease instead of moving it: when the holder offers to run other nodes' requests, and
- * where workers run. Safety depends on none of this. See docs/internals/forwarding.md.
+ * where workers run. Safety depends on none of this. See docs/internals/proxy.md.
  */
 import type { Runtime } from "../../core/runtime_interface.ts";
 import { LeaseUnavailableError, OutcomeUnknownError } from "../../core/write_lease_interface.ts";

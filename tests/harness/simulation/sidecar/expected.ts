@@ -1,6 +1,25 @@
 /**
  * Holds what one SQLite file would contain after the same commits. Rows are identified by a token, because their IDs
  * depend on the node. A *round* is the time since all nodes were last found to be right.
+ *
+ * The nodes may differ from that file only within the limits of docs/reference/edge-cases.md.
+ *
+ * These writes may lose although nobody contested them, if the conflict log has the row:
+ * - a write without triggers beside a rebuild, a repeated backfill or a resync, and other nodes' edits of the columns
+ *   that a migration has filled in that row;
+ * - an edit of a value that a repeated migration writes too;
+ * - a delete of a text key in a rebuilt table.
+ *
+ * A migration's image and a resync copy rows instead of applying each change. A child that was inserted while another
+ * node deleted its parent may therefore stay an orphan after an image. After a resync, it may stay only if its action
+ * is CASCADE. After either, a sum may be wrong if a node has reported it as uncertain.
+ *
+ * A restored node may leave writes in the copy that its status names, if it cannot tell whether it has published them.
+ * Its new reference to a renumbered row may have the right parent only in that copy.
+ *
+ * The generators avoid two further cases. They treat an update of a UNIQUE column as a write of its whole row. And
+ * because a repeated migration could double the row, no migration inserts a row under an ID that a rebuild has freed,
+ * or drops a column of a row that an earlier, repeatable migration has inserted.
  */
 import type { Release } from "./releases.ts";
 import { CONTESTED_SLUGS, COUNTER, MISSING_PARENT, PARENT } from "./schema.ts";
