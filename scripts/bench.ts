@@ -15,6 +15,8 @@ import { BUSY_SITE } from "./bench/scenarios/busy_site.ts";
 import { CATCH_UP } from "./bench/scenarios/catch_up.ts";
 import { DEFAULT_CLUSTER } from "./bench/scenarios/cluster.ts";
 import { CONNECT } from "./bench/scenarios/connect.ts";
+import { DEVICE } from "./bench/scenarios/device.ts";
+import { FLEET } from "./bench/scenarios/fleet.ts";
 import { SCALING } from "./bench/scenarios/scaling.ts";
 import { LATENCY } from "./bench/scenarios/latency.ts";
 import { MEMORY } from "./bench/scenarios/memory.ts";
@@ -46,6 +48,8 @@ const PUBLISHED_SCENARIOS: readonly Scenario[] = [
   SITE,
   SNAPSHOTS,
   MEMORY,
+  DEVICE,
+  FLEET,
 ];
 /** The others serve --check, or measure the controllers in docs/internals/pacing.md and the lease. */
 const SCENARIOS: readonly Scenario[] = [
@@ -78,9 +82,8 @@ async function main(): Promise<void> {
     for (const system of values.record ? [] : await selectSystems(values)) await checkProxiedWrites(system);
     return;
   }
-  const run: Run = {
+  const run: Omit<Run, "rounds"> = {
     systems: await selectSystems(values),
-    rounds: Number(values.rounds ?? (values.quick ? QUICK_ROUNDS : ROUNDS)),
     quick: values.quick,
     large: values.large,
     litestream: await findLitestream(values.litestream),
@@ -91,9 +94,10 @@ async function main(): Promise<void> {
   for (const scenario of scenarios) {
     log(`${scenario.name}: ${scenario.about}`);
     const environment = await describeEnvironment();
-    const results = await scenario.measure(run);
+    const rounds = Number(values.rounds ?? scenario.rounds ?? (values.quick ? QUICK_ROUNDS : ROUNDS));
+    const results = await scenario.measure({ ...run, rounds });
     const { name, about } = scenario;
-    const report: Report = { scenario: name, about, rounds: run.rounds, quick: run.quick, ...environment, results };
+    const report: Report = { scenario: name, about, rounds, quick: run.quick, ...environment, results };
     await writeFile(join(out, `${name}.json`), `${JSON.stringify(report, null, 1)}\n`);
     process.stdout.write(`\n${renderSpeedTable(results)}\n${renderCostTable(results)}\n`);
     if (results.some(({ failures }) => failures.length > 0)) process.exitCode = 1;

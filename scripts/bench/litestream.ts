@@ -1,4 +1,5 @@
-/** Locates Litestream, which the snapshot benchmark compares with Marmot if it is installed. */
+/** Locates Litestream, which the snapshot and device benchmarks compare with Marmot if it is installed. */
+import { resolve } from "node:path";
 import { runProgram } from "../../tests/harness/process.ts";
 
 const DEFAULT_PROGRAM = "litestream";
@@ -14,7 +15,7 @@ export interface Litestream {
  * @returns undefined if no path is given and PATH has no Litestream.
  */
 export async function findLitestream(path?: string): Promise<Litestream | undefined> {
-  const program = path ?? DEFAULT_PROGRAM;
+  const program = path?.includes("/") ? resolve(path) : path ?? DEFAULT_PROGRAM;
   const result = await runProgram([program, "version"]).catch((error: Error) => error);
   if (!(result instanceof Error) && result.code === 0) {
     return { program, name: `Litestream ${result.stdout.trim().replace(/^v/, "")}` };

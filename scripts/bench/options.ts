@@ -13,12 +13,13 @@ const USAGE = `Usage: deno task bench [options]
 Runs applications, nodes and brokers on this machine. Prints tables, including the range across rounds and unrelated CPU
 load, and writes the results as JSON. Needs Linux and Python 3, and fetches nats-server if necessary. "site" also
 needs wrk and dqlite-demo. "scaling" needs root, and installs Wagtail from PyPI. "memory" needs root and sqlite3.
+"device" and "fleet" need root, iproute2 and e2fsprogs, and "fleet" about 10 GB of memory.
 
 Options (those marked with ... can be repeated):
-  --scenario NAME...         run this scenario, or those whose names contain NAME (default: the first seven)
+  --scenario NAME...         run this scenario, or those whose names contain NAME (default: the first nine)
   --quick                    use a reduced workload
   --large                    add the sizes that take hours
-  --rounds N                 number of rounds (default: ${ROUNDS}, or ${QUICK_ROUNDS} with --quick)
+  --rounds N                 number of rounds (default: ${ROUNDS}, or ${QUICK_ROUNDS} with --quick; 1 for "device" and "fleet")
   --runtime deno|bun...      measure Marmot on this runtime (default: deno, unless --program is given)
   --program PATH...          measure a compiled executable
   --checkout NAME=FOLDER...  also measure another checkout in each round

@@ -105,6 +105,23 @@ const TABLES: Readonly<Record<string, Table>> = {
       commandPeak: "Command",
     }),
   },
+  device: {
+    scenario: "device",
+    heading: "Per day",
+    columns: figures({ deviceDisk: "Device's disk", serverDisk: "Server's disk", deviceLink: "Device's link" }),
+  },
+  fleet: {
+    scenario: "fleet",
+    heading: "Devices",
+    columns: figures({
+      deviceJoins: "Device: joins",
+      deviceOutage: "Device: outage",
+      deviceVerify: "Device: verification",
+      serverJoins: "Server: joins",
+      serverOutage: "Server: outage",
+      serverVerify: "Server: verification",
+    }),
+  },
   snapshots: {
     scenario: "snapshots",
     heading: "Database",

@@ -78,6 +78,15 @@ export const FIGURES = {
   alonePageRate: { title: "application alone", unit: "requests/s" },
   threeNodes: { title: "three nodes", unit: "times" },
   nodeShare: { title: "each of them", unit: "share" },
+  deviceDisk: { title: "per day, device's disk", unit: "MB" },
+  serverDisk: { title: "server's disk", unit: "MB" },
+  deviceLink: { title: "device's link", unit: "MB" },
+  deviceJoins: { title: "one device's link, joins of the others", unit: "KB" },
+  deviceOutage: { title: "outage", unit: "KB" },
+  deviceVerify: { title: "verification", unit: "KB" },
+  serverJoins: { title: "server's link, all joins", unit: "MB" },
+  serverOutage: { title: "outage", unit: "MB" },
+  serverVerify: { title: "verification", unit: "MB" },
 } as const satisfies Record<string, FigureDefinition>;
 
 export type FigureName = keyof typeof FIGURES;

@@ -51,6 +51,8 @@ export interface Scenario {
   readonly name: string;
   /** A short description, printed before the scenario runs. */
   readonly about: string;
+  /** Replaces the default number of rounds, for a scenario that counts instead of timing. */
+  readonly rounds?: number;
   measure(run: Run): Promise<readonly Measurement[]>;
 }
 

@@ -1,5 +1,5 @@
 /** Simulates separate machines with Linux network namespaces, connected by an isolated bridge. */
-import { mkdirSync, rmSync, writeFileSync } from "node:fs";
+import { existsSync, mkdirSync, rmSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { DatabaseSync } from "node:sqlite";
 import { shellCommand, wordsOf } from "./documents.ts";
@@ -12,6 +12,11 @@ const CONNECT_TIMEOUT_MS = 60_000;
 const LOCK_TIMEOUT_MS = 10_000;
 /** `ip netns exec` mounts the files in a namespace's subdirectory over those in /etc. */
 const NAMESPACE_CONFIGURATION = "/etc/netns";
+const ETHERNET_HEADER_BYTES = 14;
+const IPV6_SWITCH = "/proc/sys/net/ipv6/conf/all/disable_ipv6";
+
+/** Keeps the names of one process's networks apart. */
+let networkCount = 0;
 
 /** One network namespace and its working directory. */
 export class Machine {
@@ -82,11 +87,24 @@ export class Machine {
   async reconnect(): Promise<void> {
     await ip("-n", this.bridgeNamespace, "link", "set", this.bridgePort, "up");
   }
+
+  /** Hides the machine from other isolated ones, like a device at its own site. Their broadcasts no longer reach it. */
+  async isolate(): Promise<void> {
+    await ip("-n", this.bridgeNamespace, "link", "set", this.bridgePort, "type", "bridge_slave", "isolated", "on");
+  }
+
+  /** Returns the bytes that the machine has sent and received, with IP headers but without those of Ethernet. */
+  async countLinkBytes(): Promise<number> {
+    const links = await runChecked(["ip", "-n", this.namespace, "-json", "-statistics", "link", "show", "eth0"]);
+    const [{ stats64: { rx, tx } }] = JSON.parse(links);
+    return rx.bytes + tx.bytes - ETHERNET_HEADER_BYTES * (rx.packets + tx.packets);
+  }
 }
 
 export class Machines implements AsyncDisposable {
   readonly all: Machine[] = [];
   readonly #namespaces: string[] = [];
+  readonly #number = ++networkCount;
 
   private constructor(private readonly folder: TempFolder) {}
 
@@ -116,6 +134,14 @@ export class Machines implements AsyncDisposable {
     for (const namespace of this.#namespaces) {
       mkdirSync(join(NAMESPACE_CONFIGURATION, namespace), { recursive: true });
       writeFileSync(join(NAMESPACE_CONFIGURATION, namespace, "hosts"), `${address} ${name}\n`);
+    }
+  }
+
+  /** Stops the kernel's own packets, such as router solicitations. */
+  async disableIpv6(): Promise<void> {
+    if (!existsSync(IPV6_SWITCH)) return;
+    for (const namespace of this.#namespaces) {
+      await runChecked([...namespaceCommand(namespace), "sh", "-c", `echo 1 > ${IPV6_SWITCH}`]);
     }
   }
 
@@ -153,7 +179,7 @@ export class Machines implements AsyncDisposable {
   }
 
   async #createNamespace(name: string): Promise<string> {
-    const fullName = `marmot-${process.pid}-${name}`;
+    const fullName = `marmot-${process.pid}-${this.#number}-${name}`;
     await ip("netns", "add", fullName);
     this.#namespaces.push(fullName);
     return fullName;
@@ -176,7 +202,7 @@ async function ip(...args: readonly string[]): Promise<void> {
   await runChecked(["ip", ...args]);
 }
 
-async function runChecked(command: readonly string[], cwd?: string): Promise<string> {
+export async function runChecked(command: readonly string[], cwd?: string): Promise<string> {
   const { code, stdout, stderr } = await runProgram(command, cwd === undefined ? {} : { cwd });
   if (code !== 0) throw new Error(`${command.join(" ")}: ${code}\n${stdout}\n${stderr}`);
   return stdout.trimEnd();
