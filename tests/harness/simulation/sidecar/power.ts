@@ -1,6 +1,7 @@
 /** Cuts the power of simulated machines, which lose the commits and state files that they have not synced. */
 import { existsSync, readdirSync, readFileSync, rmSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
+import { DOUBTFUL_SUFFIX } from "../../../../src/sqlite/metadata/conflicts.ts";
 import { REPLACED_PREFIX } from "../../../../src/state/set_aside.ts";
 import type { Random } from "../../random.ts";
 import { Violation } from "../violation.ts";
@@ -83,11 +84,16 @@ export async function cutPower(candidate: Sidecar, random: Random, step: number)
   if (random.below(2) === 0) { for (const node of victims) node.start(); }
 }
 
-/** Apart from the delete of a row that a migration fills, these histories give no reason for a conflict. */
-export function requireNoRepair({ nodes, expected, releases }: SidecarCluster): void {
+/**
+ * These histories give only one reason for a conflict: the delete of a row that a migration sends. A migration sends
+ * the tables that it fills, and the first image of a cluster sends every table.
+ */
+export function requireNoRepair({ nodes, expected, releases, scenario }: SidecarCluster): void {
   const statements = releases.flatMap(({ statements }) => statements);
   const filled = statements.flatMap((sql) => /^UPDATE (\w+)/.exec(sql)?.[1] ?? []).map((table) => `'${table}'`);
-  const isNeedless = `table_name <> '' AND NOT (kind = 'update/delete' AND table_name IN (${filled}))`;
+  const hasFirstImage = !scenario.hasHistory && releases.length > 1;
+  const isSent = `table_name IN (${filled}) OR (${hasFirstImage} AND id GLOB 'skipped-*${DOUBTFUL_SUFFIX}')`;
+  const isNeedless = `table_name <> '' AND NOT (kind = 'update/delete' AND (${isSent}))`;
   if (expected.hasResync) throw new Violation("needless repair: a node has resynced");
   for (const node of nodes) {
     const [kind] = node.column(`SELECT kind FROM __marmot__conflicts WHERE ${isNeedless}`);
