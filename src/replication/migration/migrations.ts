@@ -52,7 +52,10 @@ const MAX_IDLE_MS = 20_000;
 const MAX_WRITING_MS = 600_000;
 
 export interface MigrationsOptions
-  extends MigrationJobsOptions, Omit<ReceiverOptions, "jobs">, Pick<Components, "inCommitWindow"> {
+  extends
+    MigrationJobsOptions,
+    Omit<ReceiverOptions, "jobs" | "awaitsRenumbering">,
+    Pick<Components, "inCommitWindow"> {
   readonly engine: HistoryCheckOptions["engine"] & { readonly tracksMigrations: boolean };
   readonly capture: LeaseCapture & {
     readonly isHoldingForMigration: boolean;
@@ -95,7 +98,11 @@ export class Migrations implements LeaseMigrations, MigrationView {
     };
     this.history = new HistoryCheck(options, (change) => this.write(change));
     const jobs = this.jobs = new MigrationJobs({ ...options, reload });
-    const receiver = this.receiver = new MigrationReceiver({ ...options, jobs });
+    const receiver = this.receiver = new MigrationReceiver({
+      ...options,
+      jobs,
+      awaitsRenumbering: (delivery) => this.renumbering.isAwaitedBy(delivery),
+    });
     this.sender = new MigrationSender({ ...options, jobs, receiver });
     this.renumbering = new Renumbering({ ...options, jobs, isAllowed: () => receiver.allowsRenumbering() });
     this.idTurn = new IdTurn(options);

@@ -25,6 +25,7 @@ export interface ReceiverOptions
   extends Pick<Components, "db" | "runtime" | "problems" | "engine" | "link" | "lease" | "schema" | "wake"> {
   readonly settings: JobSettings;
   readonly jobs: MigrationJobs;
+  readonly awaitsRenumbering: (delivery: Delivery | undefined) => boolean;
   /** Requests a resync. Returns the reason if that is not possible yet. */
   readonly resync: (reason: string) => string | undefined;
 }
@@ -50,6 +51,8 @@ export class MigrationReceiver {
 
   /** Returns the start of the queue that apply may process now. */
   admit(queue: readonly Delivery[]): readonly Delivery[] {
+    // Another attempt would only roll back, and its journal would wake the loop for the next one.
+    if (this.options.awaitsRenumbering(queue[0])) return [];
     const admitted = this.processImages(queue);
     // If a power failure lost a chunk that the cursor has passed, the node would have to resync.
     this.chunkSync.flush();

@@ -23,15 +23,20 @@ export class Renumbering implements CollisionHandler {
     this.next = delivery;
   }
 
+  isAwaitedBy(delivery: Delivery | undefined): delivery is Delivery {
+    return delivery !== undefined && delivery === this.next && !this.examined.has(delivery);
+  }
+
   /** Returns true while apply waits for the job. */
   step(): boolean {
-    const { next, options: { engine, link, jobs } } = this;
+    const { engine, link, jobs } = this.options;
     if (engine.applier.parkedTables.awaitsRenumbering) {
       jobs.start("renumberForParked", undefined, () => {});
       return true;
     }
     const queue = link.subscribers[0]?.queue ?? [];
-    if (next === undefined || next !== queue[0] || this.examined.has(next)) return false;
+    const [next] = queue;
+    if (!this.isAwaitedBy(next)) return false;
     if (!this.options.isAllowed()) return true;
     // A job reads whole change logs, so one for each message would take quadratic time.
     const later = assembleBatches(queue.slice(1));
