@@ -29,3 +29,6 @@ export const DEPARTURE_TIMEOUT_MS = 41_000;
 
 /** A load balancer that checks every second notices within this time that the health check fails. */
 export const LEAVE_MS = 3_000;
+
+/** A disk write that nobody awaits is postponed this long, so that several commits share it. Linux does the same. */
+export const SLOW_WRITE_DELAY_MS = 30_000;

@@ -77,6 +77,8 @@ export interface OpenTransactions {
   writing(): boolean;
   /** Returns true if another process has a connection open. */
   hasConnections?(): boolean;
+  /** Reports each process that closes its connections. Returns undefined if the system has no such events. */
+  watchClosings?(listener: () => void): { close(): void } | undefined;
   /** Returns true only if it is certain that no connection of any process holds the write lock. */
   isWriteLockFree?(): boolean;
   /** Returns the number of pages in the WAL and the number that are checkpointed, if the WAL's index can be read. */
@@ -94,6 +96,8 @@ export interface FileOpenWatcher {
 
 /** Syncs one database without taking a lock or blocking the thread. */
 export interface CommitSync {
+  /** True from a failed sync of the WAL until the next successful one. */
+  readonly needsWalReset?: boolean;
   /** Resolves once every commit that any process has made before the call would survive a power failure. */
   makeDurable(): Promise<void>;
 }

@@ -60,11 +60,6 @@ export class ApplyScheduler {
     this.delays = new ApplyDelayMonitor(options.problems);
   }
 
-  /** True while acknowledgements wait for an application that has the database open. */
-  get isApplicationAtWork(): boolean {
-    return this.waitReason === "application" && this.options.windows.hasConnections;
-  }
-
   countPostponed(shard: number): number {
     const { link, engine } = this.options;
     return Math.max(0, (link.subscribers[shard]?.postponedThrough ?? 0) - engine.applier.cursor(shard).sequence);

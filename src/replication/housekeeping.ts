@@ -16,8 +16,6 @@ export interface HousekeepingOptions extends StatusReporterOptions {
 
 export class Housekeeping {
   readonly parkedRetry: ParkedRetry;
-  /** True if the last step has left the WAL to a running application. */
-  sawApplicationAtWork = false;
   private readonly conflictLogger: ConflictLogger;
   private nextSampleAt = 0;
   private dueAt = Infinity;
@@ -34,7 +32,7 @@ export class Housekeeping {
    * @returns the time until the next step is due, in milliseconds
    */
   step(now: number, idleMs: number): number {
-    const { engine, commits, gaps, apply, metadataBackup, wal } = this.options;
+    const { engine, commits, gaps, metadataBackup, wal } = this.options;
     const isServing = commits.isServingRequests(now);
     const intervalMs = isServing ? commits.getServingIntervalMs(now) : idleMs > 0 ? 0 : BUSY_INTERVAL_MS;
     this.dueAt = Math.min(this.dueAt, now + intervalMs);
@@ -51,8 +49,7 @@ export class Housekeeping {
     const delayMs = Math.min(idleMs, repairDelayMs);
     // Emptying the WAL takes the write lock.
     const keepsWal = isServing || gaps.hasWork;
-    this.sawApplicationAtWork = apply.isApplicationAtWork;
-    const walDelayMs = wal.step(commits.lastCommits, keepsWal || delayMs === 0, !this.sawApplicationAtWork);
+    const walDelayMs = wal.step(commits.lastCommits, keepsWal || delayMs === 0);
     return Math.min(delayMs, keepsWal ? commits.getServingIntervalMs(now) : walDelayMs);
   }
 

@@ -144,8 +144,7 @@ export class Replication {
     const steps = { ...shared, capture, migrations, stepErrors: new StepErrorHandler(problems) };
     const lease = this.lease = new LeaseProtocol({ ...options, ...steps, durability, isReadOnly: readOnly });
     const metadataBackup = new MetadataBackup(db, place, runtime);
-    const onCheckpoint = () => commits.recordCheckpoint();
-    const wal = new WalCheckpointer(db, runtime, { isInherited: options.inheritsWal, onCheckpoint });
+    const wal = new WalCheckpointer(db, runtime, { isInherited: options.inheritsWal, disk });
     const applying = { ...steps, place, windows, wal, metadataBackup, lease, work: options.lease };
     const replicaResync = new ReplicaResync(problems, (reason) => leftBehind(reason, false, "replicaResyncStarted"));
     const parts = { ...applying, replicaResync, apply: new ApplyScheduler(applying) };

@@ -1,15 +1,17 @@
 /** Wakes the loop at its deadline. Until then, it polls for the few changes that cause no event. */
 import { type Alarm, AlarmTimer } from "../core/async.ts";
+import { SLOW_WRITE_DELAY_MS } from "../core/defaults.ts";
 import { timeUntilTick } from "../core/ticks.ts";
 import { RECHECK_MS } from "./commit_decision.ts";
-import type { Housekeeping, HousekeepingOptions } from "./housekeeping.ts";
+import type { HousekeepingOptions } from "./housekeeping.ts";
 
 export class StepTimer {
   private readonly timer: AlarmTimer;
   /** The deadline, if the timer is set for an earlier poll. */
   private until: number | undefined;
+  private closings: { close(): void } | undefined;
 
-  constructor(private readonly parts: HousekeepingOptions & { readonly housekeeping: Housekeeping }, alarm: Alarm) {
+  constructor(private readonly parts: HousekeepingOptions, private readonly alarm: Alarm) {
     const { clock } = parts.runtime;
     const ring = () => {
       if (this.until === undefined || this.hasNews()) alarm.ring();
@@ -20,8 +22,13 @@ export class StepTimer {
 
   /** See `AlarmTimer.ringAfter`. */
   ringAfter(ms: number, since: number): void {
-    const { runtime: { clock }, commits, apply } = this.parts;
-    const intervalMs = apply.waitReason === "application" ? RECHECK_MS : commits.getPollIntervalMs(since);
+    const { runtime: { clock }, commits, apply, wal } = this.parts;
+    this.watchClosings(wal.awaitsClose);
+    const isRecent = since < Math.max(commits.lastCommits.external, commits.lastCommits.own) + SLOW_WRITE_DELAY_MS;
+    const pollsForClose = wal.awaitsClose && isRecent && this.closings === undefined;
+    const intervalMs = apply.waitReason === "application" || pollsForClose
+      ? RECHECK_MS
+      : commits.getPollIntervalMs(since);
     // Aligned polls keep their timer across steps, and share a wake-up with other tasks.
     const pollMs = timeUntilTick(clock.now(), intervalMs);
     this.until = Math.ceil(pollMs) < Math.floor(ms) ? clock.now() + ms : undefined;
@@ -31,13 +38,20 @@ export class StepTimer {
   cancel(): void {
     this.until = undefined;
     this.timer.cancel();
+    this.watchClosings(false);
+  }
+
+  /** An operator may replace the file right after stopping the application, so the WAL must then be emptied at once. */
+  private watchClosings(isNeeded: boolean): void {
+    const { alarm, parts: { wal } } = this;
+    if (!isNeeded) this.closings = void this.closings?.close();
+    else this.closings ??= wal.transactions?.watchClosings?.(() => wal.hasConnections || alarm.ring());
   }
 
   private hasNews(): boolean {
-    const { commits, apply, gaps, housekeeping } = this.parts;
+    const { commits, apply, gaps, wal } = this.parts;
     try {
-      // An operator may replace the file right after stopping the application, so the WAL must then be emptied.
-      if (housekeeping.sawApplicationAtWork && !apply.isApplicationAtWork) return true;
+      if (wal.awaitsClose && !wal.hasConnections) return true;
       return (apply.waitReason === "application" && gaps.checkRequest()) || commits.mayHaveChanged();
     } catch {
       // The step meets the same error, and handles it.

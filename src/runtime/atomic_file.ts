@@ -166,9 +166,11 @@ export class DeferredSync {
   private timer: ReturnType<typeof setTimeout> | undefined;
   private readonly paths = new Set<string>();
 
+  constructor(private readonly delayMs: number = SYNC_DELAY_MS) {}
+
   request(...paths: readonly string[]): void {
     for (const path of paths) this.paths.add(path);
-    this.timer ??= setTimeout(() => this.flush(syncInBackground), SYNC_DELAY_MS).unref();
+    this.timer ??= setTimeout(() => this.flush(syncInBackground), this.delayMs).unref();
   }
 
   /** Performs the requested syncs, by default before it returns. */

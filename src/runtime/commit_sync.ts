@@ -17,6 +17,7 @@ import { closeOnExit } from "./files.ts";
 const WAL_HEADER_BYTES = 32;
 
 export class FileCommitSync implements CommitSync {
+  needsWalReset = false;
   /**
    * Linux reports a failed write once, and then regards the pages as clean, so a second sync proves nothing. The failure
    * lasts until a checkpoint has copied the pages to the database and the WAL has been reset.
@@ -49,11 +50,12 @@ export class FileCommitSync implements CommitSync {
     if (this.failure?.header.equals(header)) throw this.failure.error;
     try {
       await this.syncData(wal.descriptor);
+      this.needsWalReset = this.failure?.header.equals(header) ?? false;
       return true;
     } catch (error) {
       // The WAL may have been reset during the sync.
       readSync(wal.descriptor, header, 0, header.length, 0);
-      this.failure = { header, error };
+      [this.failure, this.needsWalReset] = [{ header, error }, true];
       throw error;
     }
   }

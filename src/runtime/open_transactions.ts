@@ -5,7 +5,9 @@
 import type { OpenTransactions } from "../core/runtime_interface.ts";
 import { createFileLocks } from "./file_locks.ts";
 import type { ByteRange, FileLocks } from "./file_locks_interface.ts";
+import { IN } from "./inotify.ts";
 import { statQuickly } from "./statx.ts";
+import { watchWrites } from "./write_events.ts";
 
 /**
  * Byte offsets in the -shm file of the commit counter, the last committed frame, the number of checkpointed frames and
@@ -126,6 +128,10 @@ class WalTransactionDetector implements OpenTransactions {
   hasConnections(): boolean {
     if (this.descriptor === undefined || performance.now() >= this.nextResolveAt) this.resolveDescriptor();
     return this.descriptor !== undefined && this.files.locks.isLocked(this.descriptor, CONNECTION_LOCK, "others");
+  }
+
+  watchClosings(listener: () => void): { close(): void } | undefined {
+    return watchWrites(`${this.dbPath}-shm`, listener, IN.CLOSE);
   }
 
   isWriteLockFree(): boolean {

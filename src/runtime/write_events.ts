@@ -15,13 +15,13 @@ type Listener = (hasEnded: boolean) => void;
 let shared: WriteEvents | undefined;
 
 /** Returns undefined on other runtimes and systems, and if no watch is available. */
-export function watchWrites(path: string, listener: Listener): { close(): void } | undefined {
+export function watchWrites(path: string, listener: Listener, mask: number = IN.MODIFY): { close(): void } | undefined {
   if (shared === undefined) {
     const wait = loadReadableWait();
     const inotify = wait && openInotify();
     if (wait !== undefined && inotify !== undefined) shared = new WriteEvents(inotify, wait);
   }
-  return shared?.watch(path, listener);
+  return shared?.watch(path, listener, mask);
 }
 
 class WriteEvents {
@@ -31,8 +31,8 @@ class WriteEvents {
 
   constructor(private readonly inotify: Inotify, private readonly wait: ReadableWait) {}
 
-  watch(path: string, listener: Listener): { close(): void } | undefined {
-    const watch = this.inotify.watch(path, IN.MODIFY | IN.MOVE_DELETE_SELF);
+  watch(path: string, listener: Listener, mask: number): { close(): void } | undefined {
+    const watch = this.inotify.watch(path, mask | IN.MOVE_DELETE_SELF);
     if (watch === undefined) return undefined;
     const listeners = this.listeners.get(watch) ?? new Set();
     this.listeners.set(watch, listeners.add(listener));

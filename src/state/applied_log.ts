@@ -5,6 +5,7 @@
 import { Buffer } from "node:buffer";
 import { closeSync, fstatSync, openSync, renameSync, writeSync } from "node:fs";
 import { join } from "node:path";
+import { SLOW_WRITE_DELAY_MS } from "../core/defaults.ts";
 import { DeferredSync } from "../runtime/atomic_file.ts";
 import { PRIVATE_FILE_MODE, readIfExists } from "../runtime/files.ts";
 import type { Cursor } from "../sqlite/metadata/cursors.ts";
@@ -21,7 +22,7 @@ export function identifyChange({ op, seq, stamp }: Change): bigint {
 }
 
 export class AppliedLog {
-  readonly sync: DeferredSync = new DeferredSync();
+  readonly sync: DeferredSync = new DeferredSync(SLOW_WRITE_DELAY_MS);
   private readonly paths: readonly [old: string, current: string];
   private file: number | undefined;
   private size = 0;

@@ -5,6 +5,7 @@
 import { closeSync, existsSync, openSync, writeSync } from "node:fs";
 import { join } from "node:path";
 import type { Database } from "../core/database_interface.ts";
+import { SLOW_WRITE_DELAY_MS } from "../core/defaults.ts";
 import { errorMessage, EXIT, MarmotError } from "../core/errors.ts";
 import { PRIVATE_FILE_MODE, readIfExists } from "../runtime/files.ts";
 import { type NodePlace } from "./data_directory.ts";
@@ -28,6 +29,8 @@ import { formatCommand } from "../core/format.ts";
 
 /** Minimum interval between backups while cursors advance. A schema change causes an immediate backup. */
 const BACKUP_INTERVAL_MS = 10_000;
+/** Cursors that positions.json has are worth a backup only after a long pause, or at this age. */
+const MAX_CURSOR_AGE_MS = 10 * SLOW_WRITE_DELAY_MS;
 /** The interval is at least this multiple of the last backup's duration, which limits backups to 1% of the time. */
 const BACKUP_PAUSE_FACTOR = 100;
 
@@ -106,6 +109,7 @@ export class MetadataBackup {
   private sections: readonly string[] = [];
   private readonly boot = identifyBoot();
   private nextBackupAt = 0;
+  private cursorsSavedAt = 0;
   /** The schema version and commit time that the backup reflects. */
   private backupVersion = "";
   private isFailing = false;
@@ -160,14 +164,17 @@ export class MetadataBackup {
     if (isFinal) this.close();
     const start = clock.now();
     const canDefer = this.isFailing || this.backupVersion.startsWith(`${version} `);
-    if ((canDefer && !isFinal && start < this.nextBackupAt) || this.backupVersion === `${version} ${committedAt}`) {
-      return;
-    }
+    const cursorsDueAt = Math.min(committedAt + SLOW_WRITE_DELAY_MS, this.cursorsSavedAt + MAX_CURSOR_AGE_MS);
+    const ignoresCursors = canDefer && !isFinal && this.sections.length > 1 && start < cursorsDueAt;
+    const backupVersion = `${version} ${committedAt}${ignoresCursors ? " without cursors" : ""}`;
+    if (canDefer && !isFinal && start < this.nextBackupAt) return;
+    if ([backupVersion, `${version} ${committedAt}`].includes(this.backupVersion)) return;
     if (isReplaced(this.db)) return;
     const path = backupPath(this.place);
     try {
-      backUpInternalTables(this.db, path, this.backupVersion !== "");
-      this.backupVersion = `${version} ${committedAt}`;
+      backUpInternalTables(this.db, path, this.backupVersion !== "", ignoresCursors);
+      this.backupVersion = backupVersion;
+      if (!ignoresCursors) this.cursorsSavedAt = start;
       this.isFailing = false;
     } catch (error) {
       // The database is locked, the disk is full, or the tables were just dropped. The previous backup is kept.

@@ -15,7 +15,7 @@ const ROWS = 400;
 const PREPARE = "PRAGMA journal_mode = WAL; CREATE TABLE t(id INTEGER PRIMARY KEY, v)";
 const clusterTest = isolatedClusterTests({ prepare: PREPARE, args: ["--exclude", "_litestream_*"] });
 
-/** Waits until Marmot truncates the idle WAL. Until then, SQLite would apply the old WAL to a replacement file. */
+/** Waits until Marmot truncates a stopped application's WAL. Until then, SQLite would apply it to a replacement file. */
 function waitForEmptyWal(node: TestNode): Promise<void> {
   const isEmpty = () => Promise.resolve(statSync(`${node.path}-wal`).size === 0);
   return waitUntil("the WAL is empty", isEmpty, { nodes: [node] });
@@ -38,9 +38,9 @@ for (const command of ["mv", "cp"]) {
       await a.app.run("VACUUM INTO ?", backup);
       await a.app.script(`DELETE FROM t WHERE id % 2; ${insertRowsSql(first + ROWS)}`);
       await converged();
-      await waitForEmptyWal(a);
       const from = a.log.length;
       await a.restartApp(async () => {
+        await waitForEmptyWal(a);
         const replaced = await runProgram([command, backup, a.path]);
         assert.equal(replaced.code, 0, replaced.stderr);
       });

@@ -175,10 +175,6 @@ export class CommitWindows {
   }
 
   /** False also if the platform cannot detect connections. */
-  get hasConnections(): boolean {
-    return this.appTransactions?.hasConnections?.() === true;
-  }
-
   /** True if the last attempt followed a brief wait for readers. The next one will too, so it needs no other pause. */
   get isPacedByReaders(): boolean {
     return this.keepsReadersOut || (this.isOverdue && this.waitsBriefly && !this.hasBacklog);

@@ -117,8 +117,6 @@ export class CommitWatcher {
   private versionAtFileCheck: number | undefined;
   /** True after a write to the main database file, which may be a checkpoint or a copy over the file. */
   private needsValidation = false;
-  private isOwnCheckpoint = false;
-  private validatedAt = -Infinity;
   private isRewritten = false;
   private readonly applicationLoad = new LoadDetector();
   private readonly ownLoad = new LoadDetector();
@@ -144,20 +142,13 @@ export class CommitWatcher {
     this.fileCheckedAt = now;
     if (isReplaced(this.db)) return true;
     this.versionAtFileCheck = this.lastDataVersion;
-    if (this.file.isRewritten()) [this.needsValidation, this.isOwnCheckpoint] = [true, false];
+    if (this.file.isRewritten()) this.needsValidation = true;
     else if (this.needsValidation && !this.isWriting(now)) {
-      if (this.isOwnCheckpoint && now < this.validatedAt + IDLE_AFTER_MS) return false;
-      [this.needsValidation, this.validatedAt] = [false, now];
+      this.needsValidation = false;
       this.isRewritten = true;
       return this.file.isNoLongerWal();
     }
     return false;
-  }
-
-  /** A copy over the file could coincide with this connection's checkpoint, but rarely, so that validation can wait. */
-  recordCheckpoint(): void {
-    if (this.needsValidation && !this.isOwnCheckpoint) return;
-    if (this.file.isRewritten()) this.needsValidation = this.isOwnCheckpoint = true;
   }
 
   /** Returns false if a step would find neither a commit nor another file. This costs far less than a step. */
@@ -338,7 +329,7 @@ export class CommitWatcher {
   /** Returns the longest sleep between steps. Some checks are rate-limited, so a second step follows each commit. */
   getStepDelayMs(now: number): number {
     this.watchingSince ??= now;
-    if (this.needsValidation && !this.isOwnCheckpoint) return VALIDATION_POLL_INTERVAL_MS;
+    if (this.needsValidation) return VALIDATION_POLL_INTERVAL_MS;
     const followUpMs = this.lastCommits.external + POLL_INTERVAL_MS - now;
     return followUpMs > 0 ? followUpMs : timeUntilTick(now, IDLE_POLL_INTERVAL_MS);
   }

@@ -1,15 +1,18 @@
 /**
  * Schedules Marmot's WAL checkpoints.
  *
- * The WAL is kept empty while the application is idle. A backup that replaces the database file would inherit the -wal
- * file, and readers would see a mixture of the two databases. Truncation takes the write lock, so during a short pause
- * the pages are only checkpointed. Readers then ignore them for as long as any connection keeps the WAL index open.
+ * A backup that replaces the database file would inherit the -wal file, and readers would see a mixture of the two
+ * databases. SQLite therefore empties the WAL when the last connection closes, but Marmot's connection prevents that, so
+ * Marmot does it instead. Until then, it checkpoints in the application's pauses, as often as the size of the writes
+ * justifies. Readers ignore checkpointed pages for as long as any connection keeps the WAL index open.
  *
  * SQLite's automatic checkpoints are disabled on this connection because they do not check whether the file was
  * replaced. They would write the new file's commits into the old file.
  */
+import { statSync } from "node:fs";
 import type { Database, Statement } from "../../core/database_interface.ts";
-import type { Clock, OpenTransactions, Runtime } from "../../core/runtime_interface.ts";
+import { SLOW_WRITE_DELAY_MS } from "../../core/defaults.ts";
+import type { Clock, CommitSync, OpenTransactions, Runtime } from "../../core/runtime_interface.ts";
 import { isReplaced, ReplacedError, sqliteProblem, sqliteVersion } from "./connection.ts";
 import { prepareCheckpoint } from "./pragmas.ts";
 import { hasWalResetBug } from "./wal_guard.ts";
@@ -19,20 +22,13 @@ const CHECKPOINT_THRESHOLD_PAGES = 1_000;
 /** How often the WAL is polled. While it cannot be truncated, only its size matters and the longer interval applies. */
 const POLL_INTERVAL_MS = 5;
 const SIZE_POLL_INTERVAL_MS = 50;
+/** A checkpoint waits this long after a commit of an open connection, of a closed one, and of remote changes. */
+const PAUSE_MS = { open: 3, closed: 20, apply: 50 };
 /**
- * The application is considered idle this long after its last commit, because an operator may replace the file right
- * after stopping it. Marmot's acknowledgement of that commit may follow within `ACK_WAIT_MS`, and waiting for it
- * lets one checkpoint cover both commits.
+ * While the application has a connection, this many written pages earn one checkpoint in a short pause. A burst of writes
+ * is thus checkpointed as soon as it ends, whereas occasional small writes share a checkpoint.
  */
-const IDLE_DELAY_MS = 3;
-const ACK_WAIT_MS = 20;
-/**
- * A commit by Marmot this soon after an application commit is treated as its acknowledgement, which Marmot delays by up
- * to 50 ms.
- */
-const ACK_WINDOW_MS = 100;
-/** The longer idle delay after a commit that applied remote changes and did not follow an application commit. */
-const APPLY_IDLE_DELAY_MS = 50;
+const PAGES_PER_CREDIT = 100;
 /**
  * The first commit into an empty WAL waits for the disk, even if the application normally avoids syncing. Truncation is
  * therefore limited to once per interval, after an initial burst of `TRUNCATE_BURST`. Slow checkpoints indicate a busy
@@ -46,24 +42,14 @@ const TRUNCATE_BURST = 30;
 const LONG_IDLE_MS = 5_000;
 /** The pause after a slow or blocked checkpoint, as a multiple of its duration. */
 const BACKOFF_FACTOR = 20;
-/**
- * When a reader blocks truncation, the retry delay is this fraction of the time it has been blocked, up to
- * `MAX_RETRY_DELAY_MS`. Litestream blocks it permanently.
- */
+/** When a reader blocks a checkpoint, as Litestream always does, the retry delay is this fraction of the idle time. */
 const RETRY_FRACTION = 0.25;
 const MAX_RETRY_DELAY_MS = 60_000;
 /**
- * Truncating the WAL prevents an open read transaction from upgrading to a write. If open transactions cannot be
- * detected, truncation waits until the application has not committed for this long.
+ * Truncation prevents an open read transaction from upgrading to a write, and a WAL that grows again costs more disk writes
+ * than one that is reused. Beside a connection, it needs this size and this long without a commit.
  */
-const FALLBACK_IDLE_MS = 1_000;
-
-/**
- * The idle time required before truncation if Litestream is in use. Litestream copies the whole database again when
- * another process truncates the WAL. Its read transaction normally prevents that, but has brief gaps.
- */
-const LITESTREAM_IDLE_MS = 10_000;
-const DETECT_LITESTREAM_SQL = "SELECT 1 FROM pragma_table_info('_litestream_seq', 'main')";
+const OVERSIZED = { bytes: 16 * 2 ** 20, idleMs: 1_000 };
 
 /** The clock times of the latest commits by other connections and by Marmot. */
 export interface LastCommits {
@@ -79,32 +65,28 @@ interface CheckpointOptions {
    * mode only because the WAL has pages. After a truncation, the open connections would lock out all later ones.
    */
   readonly isInherited?: boolean | undefined;
-  /** Called after a checkpoint has written to the main file. */
-  readonly onCheckpoint?: () => void;
+  readonly disk?: CommitSync | undefined;
   readonly version?: string;
 }
 
-/** Checkpoints a large WAL and truncates the WAL when the database is idle. */
 export class WalCheckpointer {
+  /** True if the last poll has found both pages in the WAL and another process's connection. */
+  awaitsClose = false;
+  private credits = 0;
   private isInherited: boolean;
   private readonly noopCheckpoint: Statement;
   private readonly passiveCheckpoint: Statement;
   private readonly truncateCheckpoint: Statement;
-  private readonly detectLitestream: Statement;
-  private nextPollAt = -Infinity;
   private nextSizePollAt = -Infinity;
-  /** The time of the latest commit as of the last poll. */
-  private polledCommitAt = -Infinity;
   private nextCheckpointAt = -Infinity;
   private retryAt = -Infinity;
-  private blockedSince: number | undefined;
   /** The number of pages in the WAL at the last poll. */
   private pages = 0;
   /** The rate limit defers truncation until this time. Each attempt advances it by at least `TRUNCATE_INTERVAL_MS`. */
   private throttledUntil = -Infinity;
   private readonly clock: Clock;
   /** Detects other processes' transactions. Undefined if the system does not support that. */
-  private readonly transactions: OpenTransactions | undefined;
+  readonly transactions: OpenTransactions | undefined;
   /** If Marmot's own SQLite has the bug, its checkpoints need protection. */
   private readonly needsGuard: boolean;
 
@@ -116,42 +98,38 @@ export class WalCheckpointer {
     this.noopCheckpoint = prepareCheckpoint(db, "NOOP");
     this.passiveCheckpoint = prepareCheckpoint(db, "PASSIVE");
     this.truncateCheckpoint = prepareCheckpoint(db, "TRUNCATE");
-    this.detectLitestream = db.prepare(DETECT_LITESTREAM_SQL);
   }
 
   /**
    * Runs a checkpoint or truncates the WAL if either is due.
    * @param busy True if the caller has other work, which defers truncation.
-   * @param mayLock False if the application may soon need the write lock. The WAL is then only checkpointed.
    * @returns The delay in milliseconds until the next call.
    * @throws ReplacedError if the database file was replaced.
    */
-  step(last: LastCommits, busy: boolean, mayLock = true): number {
-    const now = this.clock.now();
+  step(last: LastCommits, busy: boolean): number {
+    const [now, isOpen] = [this.clock.now(), this.hasConnections];
     const commit = Math.max(last.external, last.own);
-    const allowedAt = Math.max(this.throttleDeadline(commit), computeIdleTime(last, mayLock));
-    const due = Math.min(this.nextSizePollAt, allowedAt);
-    // Skip the poll interval for the first check after a commit, because the file may be replaced at any time.
-    const soonest = commit === this.polledCommitAt ? Math.max(this.nextPollAt, due) : due;
-    if (now < soonest) return soonest - now;
-    if (busy && now < this.nextSizePollAt) return POLL_INTERVAL_MS;
-    this.polledCommitAt = commit;
-    this.nextPollAt = now + POLL_INTERVAL_MS;
+    const pauseMs = PAUSE_MS[last.own >= last.external ? "apply" : isOpen ? "open" : "closed"];
+    const idleAt = last.own >= last.external && last.wasBookkeeping ? commit : commit + pauseMs;
+    const allowedAt = Math.max(Math.min(this.throttledUntil, commit + LONG_IDLE_MS), idleAt);
+    const pollAt = Math.min(this.nextSizePollAt, busy ? now + POLL_INTERVAL_MS : allowedAt);
+    if (now < pollAt) return pollAt - now;
     this.nextSizePollAt = now + SIZE_POLL_INTERVAL_MS;
     const [pages, copied] = this.countPages();
     this.isInherited &&= pages > 0;
+    if (pages !== this.pages || (this.awaitsClose && !isOpen)) this.retryAt = -Infinity;
+    const written = Math.max(0, pages < this.pages ? pages : pages - this.pages);
+    [this.pages, this.credits] = [pages, Math.min(TRUNCATE_BURST, this.credits + written / PAGES_PER_CREDIT)];
+    this.awaitsClose = isOpen && pages > 0;
     if (pages <= 0) return Infinity;
     if (pages - copied >= CHECKPOINT_THRESHOLD_PAGES && now >= this.nextCheckpointAt) {
       return this.checkpointLargeWal(now);
     }
-    if (pages !== this.pages) [this.retryAt, this.blockedSince] = [-Infinity, undefined];
-    this.pages = pages;
-    const idle = this.transactions === undefined && pages === copied ? last.external + FALLBACK_IDLE_MS : -Infinity;
-    const truncateAt = Math.max(allowedAt, this.retryAt, idle);
-    if (busy || now < truncateAt) return Math.max(POLL_INTERVAL_MS, truncateAt - now);
-    const litestreamIdleAt = commit + LITESTREAM_IDLE_MS;
-    if (now < litestreamIdleAt && this.detectLitestream.get() !== undefined) return litestreamIdleAt - now;
-    return this.tryTruncate(now, commit, pages === copied, mayLock && !(this.isInherited && this.hasConnections));
+    const truncateAt = this.computeTruncationTime(last, isOpen);
+    const copyAt = pages === copied ? Infinity : isOpen && this.credits < 1 ? commit + SLOW_WRITE_DELAY_MS : commit;
+    const dueAt = Math.max(allowedAt, this.retryAt, Math.min(copyAt, truncateAt));
+    if (busy || now < dueAt) return Math.max(POLL_INTERVAL_MS, dueAt - now);
+    return this.tryTruncate(now, commit, pages === copied, now >= truncateAt);
   }
 
   /** Returns true if the rate limit allows truncating the WAL as soon as the database is idle. */
@@ -174,8 +152,16 @@ export class WalCheckpointer {
     }
   }
 
-  private get hasConnections(): boolean {
+  get hasConnections(): boolean {
     return this.transactions?.hasConnections?.() === true;
+  }
+
+  private computeTruncationTime({ external, own }: LastCommits, isOpen: boolean): number {
+    if (!isOpen) return this.transactions === undefined ? external + OVERSIZED.idleMs : -Infinity;
+    if (this.isInherited) return Infinity;
+    if (this.options.disk?.needsWalReset) return -Infinity;
+    const bytes = statSync(`${this.db.path}-wal`, { throwIfNoEntry: false })?.size ?? 0;
+    return bytes > OVERSIZED.bytes ? Math.max(external, own) + OVERSIZED.idleMs : Infinity;
   }
 
   private checkpointLargeWal(start: number): number {
@@ -192,6 +178,7 @@ export class WalCheckpointer {
     if (!isCopied) {
       // Do the slow copying first, without a lock that blocks writers.
       this.copyPages();
+      this.credits = Math.max(0, this.credits - 1);
       const backoffMs = Math.min(MAX_RETRY_DELAY_MS, BACKOFF_FACTOR * (this.clock.now() - start));
       this.throttledUntil = Math.max(this.throttledUntil, start - TRUNCATE_BURST * TRUNCATE_INTERVAL_MS) +
         TRUNCATE_INTERVAL_MS + backoffMs;
@@ -204,13 +191,8 @@ export class WalCheckpointer {
     const end = this.clock.now();
     this.isInherited &&= !isEmpty;
     if (isEmpty) return Infinity;
-    this.blockedSince ??= start;
-    this.retryAt = end + Math.min(MAX_RETRY_DELAY_MS, RETRY_FRACTION * (end - this.blockedSince));
-    return Math.max(POLL_INTERVAL_MS, Math.max(this.throttleDeadline(commit), this.retryAt) - end);
-  }
-
-  private throttleDeadline(commit: number): number {
-    return Math.min(this.throttledUntil, commit + LONG_IDLE_MS);
+    this.retryAt = end + Math.min(MAX_RETRY_DELAY_MS, RETRY_FRACTION * (end - commit));
+    return Math.max(POLL_INTERVAL_MS, this.retryAt - end);
   }
 
   /**
@@ -236,9 +218,7 @@ export class WalCheckpointer {
     // A checkpoint syncs the WAL before it copies. Syncing first shortens the time between the check and the writes.
     this.db.walGuard?.syncWal();
     this.requireSameFile();
-    const counts = this.run(this.passiveCheckpoint);
-    this.options.onCheckpoint?.();
-    return counts;
+    return this.run(this.passiveCheckpoint);
   }
 
   private requireSameFile(): void {
@@ -260,11 +240,4 @@ export class WalCheckpointer {
       release?.();
     }
   }
-}
-
-/** Returns the time from which the database counts as idle. */
-function computeIdleTime({ external, own, wasBookkeeping }: LastCommits, mayAcknowledge: boolean): number {
-  if (own < external) return external + (mayAcknowledge ? ACK_WAIT_MS : IDLE_DELAY_MS);
-  const isAcknowledgement = wasBookkeeping || own < external + ACK_WINDOW_MS;
-  return isAcknowledgement ? Math.max(own, external + IDLE_DELAY_MS) : own + APPLY_IDLE_DELAY_MS;
 }

@@ -11,7 +11,11 @@ import {
   CHANGE_FEED_TABLE,
   CORE_TABLES,
   createInternalTables,
+  CURSORS_TABLE,
+  IDS_TABLE,
   INTERNAL_TABLES,
+  NODE_TABLE,
+  ORIGINS_TABLE,
   PARKED_TABLE,
   PARTS_TABLE,
 } from "../catalog/internal_tables.ts";
@@ -32,6 +36,11 @@ const LARGE_CONFLICT_COLUMNS = ["winner", "loser"].map(id);
 const COPY_BATCH_ROWS = 64;
 /** A backup with at most this many messages is always updated in place. */
 const REBUILD_THRESHOLD_ROWS = 1_000;
+/** Every replicated insert changes these tables. The query finds the other changes of the node's metadata. */
+const POSITION_TABLES = [CURSORS_TABLE, ORIGINS_TABLE, IDS_TABLE, NODE_TABLE];
+const CHANGED_METADATA_SQL =
+  `SELECT 1 FROM (SELECT * FROM main.${NODE_TABLE} UNION ALL SELECT * FROM kept.${NODE_TABLE})
+  WHERE name NOT GLOB 'last id *' AND name NOT GLOB 'id origins *' GROUP BY name, value HAVING count(*) = 1`;
 const MAX_ROWID = 2n ** 63n - 1n;
 
 /** Lists the internal tables that exist. A backup written by an older version may lack some. */
@@ -52,14 +61,14 @@ function listBackupTables(db: Database): string[] {
  * replaced atomically.
  * @param isIncremental True if this process has written the backup before, so all rows added since are newer than the
  * rows in the backup.
+ * @param ignoresCursors True to write nothing if only the cursors and the highest IDs have changed.
  */
-export function backUpInternalTables(db: Database, path: string, isIncremental: boolean): void {
+export function backUpInternalTables(db: Database, path: string, isIncremental: boolean, ignoresCursors = false): void {
   const isAttachAllowed = canAttach(db);
   try {
     const isReusable = isAttachAllowed && existsSync(path) && (isIncremental || isCompatible(db, path));
-    if (isReusable && withAttachedBackup(db, path, () => !isMostlyObsolete(db) && syncTables(db, isIncremental))) {
-      return;
-    }
+    const update = () => !isMostlyObsolete(db) && syncTables(db, isIncremental, ignoresCursors);
+    if (isReusable && withAttachedBackup(db, path, update)) return;
   } catch (error) {
     // Rebuild after an I/O error too, because it may be a permanent fault of the backup file.
     if (["busy", "full"].includes(sqliteProblem(error))) throw error;
@@ -169,10 +178,15 @@ function isMostlyObsolete(db: Database): boolean {
 }
 
 /** Updates all tables of the attached backup in one transaction. */
-function syncTables(db: Database, isIncremental: boolean): true {
+function syncTables(db: Database, isIncremental: boolean, ignoresCursors = false): true {
+  const isPosition = (table: string) => POSITION_TABLES.includes(id(table));
+  const countChanges = () => db.prepare("SELECT total_changes()").get()![0];
+  const before = countChanges();
+  const isUnchanged = () => countChanges() === before && db.prepare(CHANGED_METADATA_SQL).get() === undefined;
   return transaction(db, "DEFERRED", () => {
     requireTables(db);
-    for (const table of listBackupTables(db)) {
+    for (const table of listBackupTables(db).sort((a, b) => Number(isPosition(a)) - Number(isPosition(b)))) {
+      if (ignoresCursors && isPosition(table) && isUnchanged()) break;
       const group = isIncremental ? MESSAGE_TABLES.get(id(table)) : undefined;
       if (group === undefined || !syncMessageTable(db, table, group)) syncByComparison(db, table, isIncremental);
     }

@@ -29,7 +29,8 @@ test("after a failed sync, the WAL is not trusted until a checkpoint has reset i
   await assert.rejects(disk.makeDurable(), /Cannot sync .*app\.db: EIO\. Check the disk/);
   db.exec("INSERT INTO sale VALUES ('tea')");
   await assert.rejects(disk.makeDurable(), /EIO/);
+  assert.ok(disk.needsWalReset);
   db.exec("PRAGMA wal_checkpoint; INSERT INTO sale VALUES ('milk')");
   await disk.makeDurable();
-  assert.equal(syncs, 2);
+  assert.deepEqual([syncs, disk.needsWalReset], [2, false]);
 });

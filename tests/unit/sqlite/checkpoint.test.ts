@@ -26,13 +26,14 @@ test("truncates the WAL once the application is idle, unless it commits during t
   assert.equal(fixture.walBytes(), 0);
 });
 
-test("a short pause leaves the WAL in place, but a backup that replaces the file is whole", async () => {
+test("a short pause after a burst leaves the WAL in place, but a backup that replaces the file is whole", async () => {
   await using fixture = await createFixture();
-  const { app, wal } = fixture;
+  const { app } = fixture;
   const backup = `${app.path}.backup`;
   app.prepare("VACUUM INTO ?").run(backup);
-  app.exec("UPDATE t SET v = 2");
-  wal.step(LONG_AGO, false, false);
+  app.exec("UPDATE t SET v = zeroblob(500000)");
+  fixture.hasConnections = true;
+  fixture.stepAfter(IDLE_MS);
   assert.ok(fixture.walBytes() > 0);
   renameSync(backup, app.path);
   await using restarted = await App.start(app.path);
@@ -40,9 +41,37 @@ test("a short pause leaves the WAL in place, but a backup that replaces the file
   assert.equal(await restarted.value("PRAGMA integrity_check"), "ok");
 });
 
+test("small writes of a connected application share a checkpoint, until a long pause or its last close", async () => {
+  await using fixture = await createFixture();
+  fixture.hasConnections = true;
+  fixture.app.exec("PRAGMA synchronous = OFF");
+  const write = (idleMs: number) => {
+    fixture.app.exec("UPDATE t SET v = v + 1");
+    return fixture.stepAfter(idleMs);
+  };
+  assert.equal(Array.from({ length: 250 }, () => write(5_000)).filter(Boolean).length, 2);
+  assert.ok(write(30_000) && fixture.walBytes() > 0);
+  assert.ok(!write(IDLE_MS) && fixture.wal.awaitsClose);
+  fixture.hasConnections = false;
+  fixture.stepAfter(IDLE_MS);
+  assert.equal(fixture.walBytes(), 0);
+});
+
+for (const cause of ["a failed sync", "a huge transaction"]) {
+  test(`${cause} empties the WAL of a connected application`, async () => {
+    await using fixture = await createFixture();
+    fixture.hasConnections = true;
+    if (cause === "a failed sync") fixture.needsWalReset = true;
+    else fixture.app.exec("INSERT INTO t VALUES (zeroblob(17000000))");
+    fixture.stepAfter(1_000);
+    assert.equal(fixture.walBytes(), 0);
+  });
+}
+
 test("the WAL of a replaced file is truncated only after the application has disconnected", async () => {
   await using fixture = await createFixture({ isInherited: true });
   const { app, wal } = fixture;
+  fixture.needsWalReset = true;
   const isTruncated = (hasConnections: boolean) => {
     [fixture.hasConnections, fixture.now] = [hasConnections, fixture.now + IDLE_MS];
     wal.step(LONG_AGO, false);
@@ -125,6 +154,7 @@ async function createFixture({ isInherited = false } = {}) {
     now: 100_000,
     clockStepMs: 0,
     hasConnections: false,
+    needsWalReset: false,
     /** Called between the checkpoint and the truncation. */
     afterCheckpoint: () => {},
     walBytes: () => statSync(`${path}-wal`).size,
@@ -133,8 +163,18 @@ async function createFixture({ isInherited = false } = {}) {
   const reading = () => void state.afterCheckpoint();
   const hasConnections = () => state.hasConnections;
   const runtime = { clock: { now }, openTransactions: () => ({ reading, writing: () => false, hasConnections }) };
+  const disk = Object.assign(state, { makeDurable: () => Promise.resolve() });
+  const wal = new WalCheckpointer(db, runtime as unknown as Runtime, { isInherited, disk });
   return Object.assign(state, {
-    wal: new WalCheckpointer(db, runtime as unknown as Runtime, { isInherited }),
+    wal,
+    /** Runs a step this long after a commit, and returns true if every page is then checkpointed. */
+    stepAfter(idleMs: number): boolean {
+      state.now += idleMs;
+      wal.step({ external: state.now - idleMs, own: 0 }, false);
+      const [pages, copied] = openTransactions(path)?.countWalPages?.() ??
+        db.prepare("PRAGMA wal_checkpoint(NOOP)").get()!.slice(1);
+      return pages === copied;
+    },
     async [Symbol.asyncDispose]() {
       db.close();
       app.close();

@@ -2,8 +2,9 @@
 import assert from "node:assert/strict";
 import { copyFileSync, mkdirSync, readFileSync, writeFileSync } from "node:fs";
 import { test } from "node:test";
+import { isDeepStrictEqual } from "node:util";
 import type { Database } from "../../../src/core/database_interface.ts";
-import { MetadataBackup } from "../../../src/state/metadata_backup.ts";
+import { backupPath, MetadataBackup } from "../../../src/state/metadata_backup.ts";
 import { findDatabase } from "../../../src/state/data_directory.ts";
 import { ConflictStore } from "../../../src/sqlite/metadata/conflicts.ts";
 import { openDatabase, transaction } from "../../../src/sqlite/driver/connection.ts";
@@ -28,7 +29,7 @@ const SEEDS = [1, 2, 3, 4];
 const STEPS = 40;
 const REMOTE_CHANGE = { fits: false, wasPending: false };
 
-function createDatabase(path: string, prepare = ""): Database {
+function createDatabase(path: string, prepare = ""): Database & Disposable {
   writeFileSync(path, "");
   const db = openDatabase(path);
   db.exec(`PRAGMA synchronous = OFF; ${prepare}`);
@@ -88,6 +89,29 @@ test("copies only new parked changes, even if a thousand are already parked", as
   assert.ok(countCopiedRows(3, 1_000) > 1_000);
   assert.equal(countCopiedRows(4, 1), rowsForOneChange);
   db.close();
+});
+
+test("positions alone are backed up only after a long pause, at a maximum age or at shutdown", async () => {
+  await using folder = await tempFolder();
+  using db = createDatabase(folder.file("a.db"));
+  const place = findDatabase(db.path, false);
+  mkdirSync(place.folder);
+  let now = 0;
+  const runtime = systemRuntime(createRecordingLog());
+  const backup = new MetadataBackup(db, place, { ...runtime, clock: { ...runtime.clock, now: () => now } });
+  const isSaved = (key: string, idleMs = 10_000, isFinal = false) => {
+    writeMetadata(db, key, String(now += idleMs));
+    backup.update(1, now - idleMs, isFinal);
+    return isDeepStrictEqual(readFileContents(backupPath(place)), readContents(db));
+  };
+  assert.ok(isSaved("last id t") && isSaved("last id t"), "positions.json has no cursors");
+  backup.savePositions("a", []);
+  assert.equal(Array.from({ length: 30 }, () => isSaved("last id t")).indexOf(true), 29);
+  assert.ok(isSaved("cluster"));
+  new ParkedChangeStore(db).add("t", "no column c", createChange("t", 1), "b", REMOTE_CHANGE);
+  assert.ok(isSaved("last id t"));
+  assert.ok(isSaved("last id t", 30_000));
+  assert.ok(isSaved("last id t", 1, true));
 });
 
 /** Performs one random operation: parks or removes changes, records a conflict, or swaps two table names. */
