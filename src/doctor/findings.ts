@@ -218,7 +218,8 @@ const WARNINGS = {
     title: () => "The database uses a rollback journal",
     consequence: 'Marmot and the application block each other, which causes "database is locked" errors.',
     remedy: () =>
-      "Start Marmot with `marmot serve` or --wal. The database and its -wal and -shm files must be on one local disk.",
+      "Start Marmot with `marmot serve` or --wal. The database and its -wal and -shm files must be on one local disk. " +
+      "Containers must mount the database's directory, never only the file.",
   },
   no_backup: {
     title: () => "No continuous backup",

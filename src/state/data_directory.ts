@@ -310,7 +310,8 @@ export function configureJournal(db: Database, wal: boolean, log: Log): void {
   const mode = journalMode(db);
   if (mode !== "wal" && !wal) {
     log.warn(
-      "database uses a rollback journal, so readers and writers block each other; use --wal to switch to WAL mode",
+      "database uses a rollback journal, so readers and writers block each other; use --wal to switch to WAL mode, " +
+        "in which containers must mount its directory, never only the file",
       { mode },
     );
     return;
