@@ -3,9 +3,6 @@ import type { Broker, Lease } from "../core/broker_interface.ts";
 import type { MarmotError } from "../core/errors.ts";
 import type { Log } from "../core/runtime_interface.ts";
 
-/** A session is "joining" until it first claims a node ID. */
-export type BrokerSessionState = "joining" | "claimed" | "closed";
-
 export class BrokerSession {
   private readonly closed = new AbortController();
   /** Aborted when the session is closed. */
@@ -15,11 +12,6 @@ export class BrokerSession {
   private claimWatch: AbortController | undefined;
 
   constructor(readonly broker: Broker, private readonly log: Log) {}
-
-  get state(): BrokerSessionState {
-    if (this.signal.aborted) return "closed";
-    return this.claim === undefined ? "joining" : "claimed";
-  }
 
   /** Claims a node ID and stops watching the previous claim. */
   async claimIdentity(nodeId: string, nonce: string, holder: string, signal: AbortSignal): Promise<void> {

@@ -26,9 +26,6 @@ import { isResyncInProgress } from "../sqlite/metadata/resync_state.ts";
 /** Maximum wait for the broker's acknowledgements during shutdown, which must complete within two seconds. */
 const DRAIN_TIMEOUT_MS = 800;
 
-/** States in the order in which they occur. A "stopped" session no longer replicates, but its connection is still open. */
-export type DatabaseSessionState = "opening" | "replicating" | "stopped" | "closed";
-
 export interface DatabaseSessionContext extends
   Pick<
     ReplicationOptions,
@@ -59,7 +56,7 @@ export interface DatabaseSessionContext extends
 export class DatabaseSession {
   /** True if the node had already reached a later position than this file has. */
   isOlderCopy = false;
-  state: DatabaseSessionState = "opening";
+  isReplicating = false;
   /** Set by `install`. */
   replication!: Replication;
   /** Distinguishes this session from other sessions with the same node ID. Set by `install`. */
@@ -145,7 +142,7 @@ export class DatabaseSession {
   run(): Promise<void> {
     const { settings, place, nodeSignal } = this.context;
     const { nodeId, engine } = this.replication;
-    this.state = "replicating";
+    this.isReplicating = true;
     settings.runtime.log.info("capturing", {
       node: nodeId,
       db: place.dbPath,
@@ -185,13 +182,13 @@ export class DatabaseSession {
 
   /** Stops the replication loop and leaves the connection open. */
   stop(): Promise<void> {
-    if (this.state === "replicating") this.state = "stopped";
+    this.isReplicating = false;
     return this.replication.close();
   }
 
   close(): void {
     this.db.close();
-    this.state = "closed";
+    this.isReplicating = false;
     this.closed.abort();
   }
 

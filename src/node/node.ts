@@ -284,7 +284,7 @@ export class RunningNode implements Node {
   private async admitReplacement(db: Database): Promise<void> {
     const { connection, place } = this;
     setResyncing(place.folder, true);
-    if (connection === undefined || connection.state === "closed") {
+    if (connection === undefined || connection.signal.aborted) {
       throw new BrokerUnreachableError("The file was replaced, and comparing it with the cluster requires the broker.");
     }
     await this.examine(db).admit(connection.broker, this.active?.replication.nodeId);
@@ -349,7 +349,7 @@ export class RunningNode implements Node {
     await this.reopen();
     const { connection } = this;
     // Without a claim, `join` has not finished yet and will connect the new session.
-    if (connection?.state !== "claimed") return;
+    if (connection?.claimedId === undefined || connection.signal.aborted) return;
     if (!await this.withBrokerRetry(() => this.checkMembership(connection.broker))) return;
     if (this.id === connection.claimedId) return await this.resume(connection.broker);
     await this.replaceIdentity(connection);
@@ -418,7 +418,7 @@ export class RunningNode implements Node {
     replication.schema.connect(broker.registry);
     if (!needsResync) return replication.connect(broker);
     this.tasks.resync = this.resync.run(db, replication, broker).then((isResynced) => {
-      if (session.state !== "replicating" || this.shutdown.signal.aborted) return;
+      if (!session.isReplicating || this.shutdown.signal.aborted) return;
       if (isResynced) this.restart("databaseReopened", "the node's stream positions were recovered");
       else replication.connect(broker);
     }).catch((error) => session.signal.aborted ? undefined : this.failWith(error));

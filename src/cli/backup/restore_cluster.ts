@@ -136,9 +136,8 @@ export async function restoreCluster(
   const reports = await mapDatabases(plans, async ({ name, recoveryPoint: { time, snapshot }, createRestore }) => {
     const restore = createRestore(signal, () => Promise.resolve());
     const [changed, { schemaChanges }] = [await restore.preview(), restore];
-    const summary = `Would restore the cluster to ${time} (${snapshot.id}). Rows to change per table: ${
-      formatRows(changed) || "none"
-    }.`;
+    const rows = formatRows(changed) || "none";
+    const summary = `Would restore the cluster to ${time} (${snapshot.id}). Rows to change per table: ${rows}.`;
     return {
       name,
       text: joinLines([summary, ...formatSchemaChanges(schemaChanges)]),
@@ -188,7 +187,9 @@ async function planRestore(
     if (!await waitForArchive(store, dbPath, clock, signal, ends)) throw restoreError(NOT_ARCHIVED_REASON);
     recoveryPoint = await findRecoveryPoint(store, wanted, signal);
   }
-  requireSameCluster(dbPath, recoveryPoint, store);
+  if (recoveryPoint.snapshot.cluster !== wanted.cluster) {
+    throw restoreError(`the snapshots in ${store.description} belong to another cluster. Restore one with --to`);
+  }
   const folder = join(place.folder, `restored-${recoveryPoint.snapshot.id}`);
   const path = join(folder, "past.db");
   createDirectoryDurably(folder);
@@ -495,9 +496,4 @@ function findSkippedTables(past: Manifest, { tables = [] }: Manifest, stale: rea
     kind === "uncaptured" && changed.has(name) &&
     !(isUncapturedHistoryTable(name) && pastRowCount(name) === contents?.[0])
   ).map(({ name }) => name);
-}
-
-function requireSameCluster(dbPath: string, { snapshot }: RecoveryPoint, { description }: Store): void {
-  if (readDatabaseClusterId(dbPath) === snapshot.cluster) return;
-  throw restoreError(`the snapshots in ${description} belong to another cluster. Use --to to restore one to a file`);
 }

@@ -104,16 +104,15 @@ export async function stageDatabase(
     runtime,
     signal,
   });
-  const { snapshot, time, incomplete } = restored;
-  const missing = at === undefined ? undefined : describeMissingPeriod(database.target.at!, restored.until);
+  const { snapshot, time, incomplete, until, cutOff } = restored;
+  const missing = at === undefined ? undefined : describeMissingPeriod(database.target.at!, until);
   if (missing !== undefined) log.warn(missing);
-  if (restored.cutOff !== undefined) log.warn(describeArchiveGap(restored.time, restored.cutOff));
+  if (cutOff !== undefined) log.warn(describeArchiveGap(time, cutOff));
   const verb = dryRun ? "Would restore" : "Restored";
-  const isComplete = incomplete.length === 0 && restored.cutOff === undefined;
+  const isComplete = incomplete.length === 0 && cutOff === undefined;
+  const extent = isComplete ? "as it was at" : "INCOMPLETELY, up to";
   const lines = [
-    `${verb} ${to} ${isComplete ? "as it was at" : "INCOMPLETELY, up to"} ${time} (${snapshot.id}): ${
-      formatSnapshotSizes(snapshot)
-    }.`,
+    `${verb} ${to} ${extent} ${time} (${snapshot.id}): ${formatSnapshotSizes(snapshot)}.`,
     ...describeOmissions({ ...snapshot, behind: [] }),
     ...describeUnarchived(snapshot),
   ];
@@ -122,7 +121,6 @@ export async function stageDatabase(
       "For a consistent state, choose another time with --at, or use --snapshot with an ID from `marmot snapshots`.";
     lines.push("These tables are incomplete or stale:", formatIncomplete(incomplete), advice);
   }
-  const { until, cutOff } = restored;
   const json = {
     to,
     dryRun,
