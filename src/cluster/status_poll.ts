@@ -38,6 +38,8 @@ interface RespondingNode extends ReportSource {
   readonly previousId?: string | undefined;
   /** Called for each poll of a command that waits for this node's cursors. */
   readonly onAwaited?: () => void;
+  /** Returns another object after the file was replaced. */
+  readonly replication?: () => object;
   /** Returns the committed cursors, even while a resync keeps the shards out of the status. */
   readonly readCursors?: () => readonly number[] | undefined;
 }
@@ -62,17 +64,23 @@ function createReport(registry: Registry, node: ReportSource, pollId: string | n
   return { ...report, features: [...report.features ?? [], DIRECT_POLL_FEATURE] };
 }
 
-/** Syncs the database and returns the cursors that it had before, or undefined if that fails or takes too long. */
-export async function syncCursors(
-  { place, runtime, readCursors }: RespondingNode,
-  timeoutMs: number,
-): Promise<NodeReport["durable"]> {
+const syncedCursors = new WeakMap<object, string>();
+
+/** Returns cursors that survive a power failure. It syncs the database only if they have changed. */
+async function makeCursorsDurable(node: RespondingNode): Promise<NodeReport["durable"]> {
+  const [session, cursors] = [node.replication?.() ?? node, node.readCursors?.()];
+  const disk = node.runtime.createCommitSync?.(node.place.dbPath);
+  if (cursors === undefined || syncedCursors.get(session) !== String(cursors)) await disk?.makeDurable();
+  syncedCursors.set(session, String(cursors));
+  return disk && cursors;
+}
+
+/** Returns undefined if the sync fails or takes too long. */
+export async function syncCursors(node: RespondingNode, timeoutMs: number): Promise<NodeReport["durable"]> {
+  const { runtime } = node;
   let durable: NodeReport["durable"];
-  const sync = async () => {
-    const cursors = readCursors?.();
-    await runtime.createCommitSync?.(place.dbPath).makeDurable().then(() => durable = cursors);
-  };
-  const ended = sync().catch((error) => runtime.log.debug("cannot sync the cursors", { error: String(error) }));
+  const ended = makeCursorsDurable(node).then((cursors) => void (durable = cursors))
+    .catch((error) => runtime.log.debug("cannot sync the cursors", { error: String(error) }));
   await sleepUntilWoken(ended, (stop) => runtime.clock.sleep(timeoutMs, stop));
   return durable;
 }
@@ -105,7 +113,7 @@ export async function respondToStatusPolls(registry: Registry, node: RespondingN
     const report = { ...createReport(registry, node, pollId), durable };
     entry.checkIdentity(report);
     // A power failure must not take back the cursors on which the command relies.
-    if (isAwaited) await node.runtime.createCommitSync?.(node.place.dbPath).makeDurable();
+    if (isAwaited) await makeCursorsDurable(node);
     await registry.put(getReportKey(report.id).name, JSON.stringify(report));
   };
   await Promise.all([registering, runTask({ name: "respond to a status poll", wakeOn: [watch], run }, node)]);
