@@ -109,7 +109,6 @@ export class ChannelClient {
     try {
       connection = await connectChannel(this.folder, () => this.isClosed);
     } catch (error) {
-      if (error instanceof MarmotError) throw error;
       throw new NodeAbsentError(errorMessage(error));
     }
     const session = this.session = new Session(connection, this.clock);

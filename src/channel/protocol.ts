@@ -7,7 +7,6 @@ import { Buffer } from "node:buffer";
 import { createHash } from "node:crypto";
 import { join } from "node:path";
 import process from "node:process";
-import { EXIT, MarmotError } from "../core/errors.ts";
 import type { Offer, Opening } from "../core/forwarding_interface.ts";
 import type { ContestedRows, ProxyReport, RouteChanges } from "../core/proxy_report.ts";
 import type {
@@ -18,7 +17,7 @@ import type {
   UnknownOutcomeReason,
 } from "../core/write_lease_interface.ts";
 import type { NewFilesQuestion } from "../runtime/event_signal.ts";
-import { openShortPath } from "../runtime/short_path.ts";
+import { linkShortPath, openShortPath } from "../runtime/short_path.ts";
 import type { Connection } from "./connection.ts";
 
 const NEWLINE = 0x0a;
@@ -183,17 +182,11 @@ export interface Address extends Disposable {
 }
 
 /** @param folder the data directory, whose permissions restrict the channel to its owner */
-export function openAddress(folder: string): Address {
-  const path = process.platform === "win32"
+export function openAddress(folder: string, platform: string = process.platform): Address {
+  const path = platform === "win32"
     ? `\\\\.\\pipe\\marmot-${createHash("sha256").update(folder.toLowerCase()).digest("hex")}`
     : join(folder, SOCKET_NAME);
   if (Buffer.byteLength(path) <= MAX_SOCKET_PATH_BYTES) return { path, [Symbol.dispose]: () => {} };
-  if (process.platform !== "linux") {
-    throw new MarmotError(
-      `Cannot use the socket ${path}: its path is longer than ${MAX_SOCKET_PATH_BYTES} bytes. Move the database.`,
-      EXIT.database,
-    );
-  }
-  const directory = openShortPath(folder);
+  const directory = platform === "linux" ? openShortPath(folder) : linkShortPath(folder);
   return { ...directory, path: join(directory.path, SOCKET_NAME) };
 }

@@ -1,8 +1,9 @@
-/** Gives a directory a short name on Linux, because the path of a socket is limited to about 100 bytes. */
-import { closeSync, openSync } from "node:fs";
+/** Gives a directory a short name, because the path of a socket is limited to about 100 bytes. */
+import { closeSync, mkdtempSync, openSync, rmSync, symlinkSync } from "node:fs";
+import { resolve } from "node:path";
 import { loadCLibrary, O_CLOEXEC } from "./libc.ts";
 
-/** The path is valid in this process until it is disposed. */
+/** For Linux. The path is valid in this process until it is disposed. */
 export function openShortPath(folder: string): Disposable & { readonly path: string } {
   const libc = loadCLibrary();
   // On Deno 2.6, `openSync` returns a number of its own instead of the system's descriptor.
@@ -12,4 +13,12 @@ export function openShortPath(folder: string): Disposable & { readonly path: str
     path: `/proc/self/fd/${descriptor}`,
     [Symbol.dispose]: () => native >= 0 ? void libc!.close(descriptor) : closeSync(descriptor),
   };
+}
+
+/** For systems without /proc. The link is in a private directory under /tmp, because TMPDIR can itself be too long. */
+export function linkShortPath(folder: string): Disposable & { readonly path: string } {
+  const parent = mkdtempSync("/tmp/marmot-");
+  const path = `${parent}/data`;
+  symlinkSync(resolve(folder), path);
+  return { path, [Symbol.dispose]: () => rmSync(parent, { recursive: true, force: true }) };
 }

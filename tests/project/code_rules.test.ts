@@ -321,7 +321,7 @@ const UNSYNCED_WRITERS: Record<string, string[]> = {
   "src/runtime/commit_sync.ts": ["open"],
   "src/runtime/files.ts": ["open"],
   "src/runtime/proc_locks.ts": ["open"],
-  "src/runtime/short_path.ts": ["open"],
+  "src/runtime/short_path.ts": ["open", "symlink"],
   "src/sqlite/driver/wal_guard.ts": ["open"],
   // These fill a temporary file, which is discarded or moved into place with `renameDurably`.
   "src/snapshot/download.ts": ["writeFile"],

@@ -4,8 +4,9 @@ import { Buffer } from "node:buffer";
 import { spawn } from "node:child_process";
 import { randomBytes } from "node:crypto";
 import { once } from "node:events";
-import { existsSync, mkdirSync } from "node:fs";
+import { existsSync, mkdirSync, statSync } from "node:fs";
 import { type AddressInfo, connect, createServer, type NetConnectOpts, type Socket } from "node:net";
+import { dirname } from "node:path";
 import process from "node:process";
 import { test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
@@ -87,15 +88,18 @@ test("TCP carries data intact in both directions under backpressure", async () =
   await assertEchoes(server.address);
 });
 
-test("so does the local channel's socket, on Linux also in a directory with a long path", async () => {
-  await using folder = await tempFolder();
-  const directory = folder.file("d".repeat(process.platform === "linux" ? 120 : 1));
-  mkdirSync(directory);
-  using address = openAddress(directory);
-  using server = await listen(echo, address.path);
-  assert.ok(existsSync(`${directory}/channel.sock`));
-  await assertEchoes(server.address);
-});
+for (const platform of new Set([process.platform, "darwin"])) {
+  test(`so does the local channel's socket in a directory with a long path, as on ${platform}`, async () => {
+    await using folder = await tempFolder();
+    const directory = folder.file("d".repeat(120));
+    mkdirSync(directory);
+    using address = openAddress(directory, platform);
+    using _server = await listen(echo, address.path);
+    assert.ok(existsSync(`${directory}/channel.sock`));
+    using client = openAddress(directory, platform);
+    await assertEchoes({ path: client.path });
+  });
+}
 
 test("so does a tunnel between the adapter's own streams, which passes on the end of a connection", async () => {
   const tls = createTlsAdapter();
@@ -195,4 +199,15 @@ test("a listener keeps accepting, names its peers, and has its port to itself un
   assert.deepEqual([...peers], [host]);
   await sleep(0);
   await assert.rejects(Connection.open(server.address), { code: "ECONNREFUSED" });
+});
+
+test("the link that shortens a socket's path on macOS is private, and its removal spares the data directory", async () => {
+  await using folder = await tempFolder();
+  const directory = folder.file("d".repeat(120));
+  mkdirSync(`${directory}/nats`, { recursive: true });
+  const address = openAddress(directory, "darwin");
+  const parent = dirname(dirname(address.path));
+  assert.equal(statSync(parent).mode & 0o777, 0o700);
+  address[Symbol.dispose]();
+  assert.deepEqual([existsSync(parent), existsSync(`${directory}/nats`)], [false, true]);
 });
