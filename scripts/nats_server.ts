@@ -121,7 +121,8 @@ async function fetchNatsServer(request: InstallRequest, isUsable: () => Promise<
   }
   throw new Error(
     `Cannot get nats-server ${NATS_SERVER_VERSION}: ${failures.join("; ")}. ` +
-      "Install Go 1.26 or newer and try again, or pass --nats-server PATH.",
+      // A build embeds exactly the pinned version, so it accepts no other server.
+      `Install Go 1.26 or newer${request.machine === undefined ? ", or put nats-server in PATH," : ""} and try again.`,
   );
 }
 

@@ -1,5 +1,6 @@
 # Pushing a tag such as v1.2.3 builds and tests every target, then publishes the archives with checksums, bills of
-# materials and signed provenance. A manual run on a branch builds and tests but does not publish.
+# materials and signed provenance. Only Linux x64 is required; another target is published if it passes.
+# A manual run on a branch builds and tests but does not publish.
 name: release
 on:
   push:
@@ -31,6 +32,7 @@ jobs:
           - { target: macos-arm64, runner: macos-15, runtime: deno }
           - { target: windows-x64, runner: windows-2025, runtime: deno }
     runs-on: ${{ matrix.runner }}
+    continue-on-error: ${{ matrix.target != 'linux-x64' }}
     timeout-minutes: 45
     defaults:
       run:
@@ -52,22 +54,26 @@ jobs:
       - name: Build
         run: npx -y "$DENO" task build --runtime ${{ matrix.runtime }} --target ${{ matrix.target }} --archive
 
-      - name: Install test dependencies
-        if: runner.os == 'Linux'
-        run: >-
-          sudo apt-get update -qq && sudo apt-get install -y -qq strace sqlite3
-          swift-proxy swift-account swift-container swift-object openssh-server apache2-bin
+      # The older runtime of scripts/denort.ts is only for tests.
+      - name: Check that the executable embeds the pinned Deno
+        if: matrix.runtime == 'deno'
+        run: dist/marmot --version | grep -xF "deno ${DENO#deno@}"
 
+      - name: Install test dependencies
+        if: runner.os == 'Linux' && matrix.runtime == 'deno'
+        run: sudo apt-get update -qq && sudo apt-get install -y -qq python3 sqlite3 strace
+
+      # These tests show that the executable works on its platform. The check job runs all others.
       # Run as root to include the tests that switch users or mount file systems.
       - name: Test on Linux
         if: runner.os == 'Linux' && matrix.runtime == 'deno'
         run: >-
           sudo env "PATH=$PATH" MARMOT_REQUIRE_ALL=1
-          npx -y "$DENO" task test --program dist/marmot smoke e2e/ cli_ docs fixtures service cluster/executable
+          npx -y "$DENO" task test --program dist/marmot cli_process cluster/executable smoke runtime_conformance
 
       - name: Test on macOS
         if: runner.os == 'macOS'
-        run: npx -y "$DENO" task test --program dist/marmot smoke e2e/ cli_ docs fixtures cluster/executable
+        run: npx -y "$DENO" task test --program dist/marmot cli_process cluster/executable
 
       - name: Test on Alpine
         if: endsWith(matrix.target, '-musl')
@@ -112,7 +118,7 @@ jobs:
 
       - uses: actions/upload-artifact@v4
         with:
-          name: ${{ matrix.target }}
+          name: release-${{ matrix.target }}
           if-no-files-found: error
           path: |
             dist/marmot-*.tar.gz
@@ -123,7 +129,8 @@ jobs:
 
   publish:
     needs: [check, build]
-    if: github.ref_type == 'tag'
+    # A target that fails or times out uploads nothing, and does not hold back the others.
+    if: ${{ !cancelled() && github.ref_type == 'tag' && needs.check.result == 'success' }}
     runs-on: ubuntu-24.04
     permissions:
       contents: write
@@ -132,8 +139,12 @@ jobs:
     steps:
       - uses: actions/download-artifact@v4
         with:
+          pattern: release-*
           path: dist
           merge-multiple: true
+
+      - name: Require Linux x64
+        run: test -f dist/manifest-linux-x64.json
 
       - name: Merge manifests and compute checksums
         working-directory: dist
