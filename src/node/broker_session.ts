@@ -23,7 +23,6 @@ export class BrokerSession {
   /** Calls `onLost` if another process takes the current claim before it is replaced or the session is closed. */
   watchIdentity(onLost: (error: MarmotError) => void): void {
     const { lost } = this.claim!;
-    this.claimWatch?.abort();
     const { signal } = this.claimWatch = new AbortController();
     lost.addEventListener("abort", () => onLost(lost.reason as MarmotError), { once: true, signal });
   }

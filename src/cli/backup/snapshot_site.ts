@@ -82,10 +82,8 @@ async function cloneUnderLease(context: CommandContext): Promise<ReadonlyMap<str
   try {
     const limit = () => AbortSignal.any([signal, AbortSignal.timeout(LEASE_TIMEOUT_MS)]);
     // A script under `marmot lock` has the lease already, and would wait for itself.
-    const isLocked = findEnclosingLock(place).holder !== undefined;
-    const hold = isLocked
-      ? undefined
-      : readStatusFile(place)?.lease && await node.acquire({ use: "command", awaitsCommits: true }, limit());
+    const needsLease = findEnclosingLock(place).holder === undefined && readStatusFile(place)?.lease !== undefined;
+    const hold = needsLease ? await node.acquire({ use: "command", awaitsCommits: true }, limit()) : undefined;
     return await cloneSite(paths, context, () => hold?.release(limit()));
   } catch (error) {
     signal.throwIfAborted();
