@@ -191,15 +191,17 @@ function shortenSystem(system: string): string {
   return system.startsWith("Marmot") ? "Marmot" : system;
 }
 
-/** Describes the build, options and machine, once for all scenarios that share them. */
+/** Describes each machine once, and each build with its options once for all scenarios that share them. */
 function renderRuns(reports: readonly Report[]): string {
-  const runs = Map.groupBy(reports, (report) => {
-    const options = `${report.quick ? "--quick " : ""}--rounds ${report.rounds}`;
-    return `${describeBuild(report)} (commit ${report.commit}) with \`${options}\`, on ${describeMachine(report)}`;
-  });
-  return [...runs].map(([run, group]) => {
-    const names = runs.size === 1 ? "all scenarios" : group.map(({ scenario }) => `\`${scenario}\``).join(", ");
-    return `The figures of ${names} are for ${run}.\n`;
+  return [...Map.groupBy(reports, describeMachine)].map(([machine, measured]) => {
+    const runs = Map.groupBy(measured, (report) => {
+      const options = `${report.quick ? "--quick " : ""}--rounds ${report.rounds}`;
+      return `${describeBuild(report)} (commit ${report.commit}) with \`${options}\``;
+    });
+    const items = [...runs].map(([run, group]) =>
+      `- ${group.map(({ scenario }) => `\`${scenario}\``).join(", ")}: ${run}.\n`
+    );
+    return `These scenarios ran on ${machine}:\n\n${items.join("")}`;
   }).join("\n");
 }
 
