@@ -1,28 +1,16 @@
 /** Merges the findings of a site's databases, so that each cause and each remedy is shown once. */
-import {
-  buildFindings,
-  type Finding,
-  type FindingItem,
-  type FindingKind,
-  type Findings,
-  listFindingKinds,
-} from "./findings.ts";
+import { FAULT_ADVICE } from "../state/fault_codes.ts";
+import { buildFindings, type Finding, type FindingItem, type Findings, listFindingKinds } from "./findings.ts";
 
+const DATABASE_FAULTS = ["replication_blocked", "incomplete_tables", "differing_patterns"];
 /** These concern the node or its cluster, whichever database reports them. */
-const SITE_WIDE: readonly FindingKind[] = [
-  "site_failing",
-  "incomplete_site",
-  "broker_offline",
-  "single_broker",
-  "unlisted_database",
-  "unused_database",
+const SITE_WIDE: readonly string[] = [
+  ...Object.keys(FAULT_ADVICE).filter((code) => !DATABASE_FAULTS.includes(code)),
   "unmatched_patterns",
   "schema_cache",
   "proxy_settings",
   "writing_reads",
   "blocking_routes",
-  "backup_failing",
-  "backup_stale",
   "no_backup",
 ];
 

@@ -60,7 +60,9 @@ export const FAULT_ERRORS = {
   missing_uploads: {
     title: () => "No running node has some uploads",
     consequence: "Unless they were backed up earlier, the latest restore is incomplete, and --create refuses it.",
-    remedy: () => "Start the node that has them. If it is lost, give them up as docs/operate/recover.md describes.",
+    remedy: () =>
+      "Start the node that has them. To give up a lost file, replace it with `marmot lock -- touch FILE`, and then " +
+      "delete it. See docs/operate/recover.md.",
   },
   backup_failing: {
     title: () => "The backup is failing",

@@ -147,7 +147,9 @@ testPair("a full bucket drops blocks for an absent node, which reports them and 
   await a.sync.close();
   await b.hurry(b.start());
   await until(() =>
-    b.node.problems.active.some(({ reason }) => /video cannot be written: no running node/.test(reason))
+    b.node.problems.active.some(({ code, reason }) =>
+      code === "missing_uploads" && /video cannot be written: no running node/.test(reason)
+    )
   );
   // Each further attempt has a temporary file for as long as it holds the path's lock.
   const listing = b.sync["context"].locks.run("uploads/video", () => fs.promises.readdir(b.at()));
@@ -155,6 +157,21 @@ testPair("a full bucket drops blocks for an absent node, which reports them and 
   await a.start();
   await b.sync["retry"]();
   await b.expect("video", video);
+});
+
+testPair("an upload that no node has is a fault until a leased command replaces it", async (a, b) => {
+  const isMissing = () => b.node.problems.active.some(({ code }) => code === "missing_uploads");
+  await a.start();
+  reportFreeBytes(a, RESERVED_BYTES);
+  await a.hurry(a.upload("video", 14));
+  await a.sync["context"].blocks.transit!.release();
+  await a.sync.close();
+  await a.node.stop();
+  await b.hurry(b.start());
+  await until(isMissing);
+  await b.hurry(b.request(() => fs.writeFileSync(b.at("video"), "")));
+  await until(() => !isMissing());
+  assert.deepEqual([...b.sync["context"].tables.listBlockDigests()], []);
 });
 
 testPair(

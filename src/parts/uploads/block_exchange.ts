@@ -10,7 +10,7 @@ import { collectBuffers } from "../../runtime/buffer_collector.ts";
 import { readFreeBytes } from "../../runtime/free_space.ts";
 import type { BlockStore } from "./block_store.ts";
 import { forEachConcurrently, Slots } from "./concurrency.ts";
-import { SkippedError } from "./directories.ts";
+import { MissingContentError } from "./directories.ts";
 import { BlockTransit, type TransferContext } from "./block_transit.ts";
 import { createSpaceError, RESERVED_BYTES } from "./space.ts";
 
@@ -88,7 +88,7 @@ export class BlockExchange implements BlockHolder {
     return data?.subarray(offset, offset + length);
   }
 
-  /** Brings the blocks into the local store. @throws SkippedError if nobody has one of them */
+  /** Brings the blocks into the local store. @throws MissingContentError if nobody has one of them */
   obtain(digests: readonly string[]): Promise<void> {
     const missing = digests.values().filter((digest) => !this.store.has(digest));
     return forEachConcurrently(missing, MAX_TRANSFERS, (digest) => this.fetchOnce(digest));
@@ -180,7 +180,7 @@ export class BlockExchange implements BlockHolder {
       this.requireSpace();
       const data = await this.pace(this.fetchSlots, fetcher.fetch(digest, source));
       if (data !== undefined) return await this.save(digest, data);
-      throw new SkippedError("no running node has its content; start the stopped nodes, or restore it from a backup");
+      throw new MissingContentError("no running node has its content");
     });
   }
 

@@ -20,6 +20,8 @@ const DATABASE_SUFFIX = /\.(db|sqlite3?)$/;
 /** A path is not replicated, for the reason in the message. */
 export class SkippedError extends Error {}
 
+export class MissingContentError extends SkippedError {}
+
 /** The entry is no upload, and any program may have made it, so it is reported without failing a request. */
 export class ForeignEntryError extends SkippedError {}
 

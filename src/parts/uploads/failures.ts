@@ -2,6 +2,7 @@
 import { errorCode, errorMessage } from "../../core/errors.ts";
 import { escapeLine } from "../../core/format.ts";
 import type { Condition } from "../../core/problems.ts";
+import { MissingContentError } from "./directories.ts";
 
 export class Failures {
   private readonly reasons = new Map<string, unknown>();
@@ -38,11 +39,13 @@ export class Failures {
   }
 
   report(): void {
-    const [first] = this.reasons;
+    const missing = this.reasons.entries().find(([, error]) => error instanceof MissingContentError);
+    const [first] = missing ? [missing] : this.reasons;
     if (first === undefined) return this.condition.clear();
     const others = this.reasons.size > 1 ? ` (and ${this.reasons.size - 1} more)` : "";
     // Visitors choose the names of uploads, which system errors repeat.
-    this.condition.raise(escapeLine(`${first[0]}${others} ${this.outcome}: ${errorMessage(first[1])}`));
+    const reason = escapeLine(`${first[0]}${others} ${this.outcome}: ${errorMessage(first[1])}`);
+    this.condition.raise(reason, {}, missing && "missing_uploads");
   }
 }
 

@@ -334,7 +334,7 @@ export class FileSync {
     const incomplete = this.warning("serving without some of the site's uploads");
     const absent = this.broker && await untilAborted(this.backlog.findAbsentUploads(this.broker), this.context.signal);
     if (absent === undefined) incomplete.clear();
-    else incomplete.raise(absent);
+    else incomplete.raise(absent, {}, "missing_uploads");
     if (this.broker === undefined) return;
     await this.imports.endAbandoned(this.broker);
     if (await upgradeFormat(this.context, this.broker)) await this.changes.scanAll();
