@@ -16,7 +16,7 @@ import { type BrokerOptions, connectBroker, type NatsBroker } from "../nats/jets
 import { classifyConnectError, isCertificateUntrusted } from "../nats/errors.ts";
 import { findReachableGateways, requireValidClock } from "../broker/gateway/client.ts";
 import { BROKERS_KEY, ClusterPlanStore, readTopology, withdrawCandidate } from "../broker/server/cluster_topology.ts";
-import { readFreeBytes } from "../broker/server/disk_space.ts";
+import { readFreeBytes } from "../runtime/free_space.ts";
 import { formatHostPort } from "../broker/server/server_config.ts";
 import type { EmbeddedServer } from "../broker/server/supervisor.ts";
 import type { Log } from "../core/runtime_interface.ts";
@@ -219,7 +219,7 @@ class BrokerNode implements BrokerRole {
       description: describe(),
       describe,
       server: () => local.server?.name,
-      freeBytes: async () => storesStreams() ? await readFreeBytes(this.place.folder) : undefined,
+      freeBytes: () => Promise.resolve(storesStreams() ? readFreeBytes(this.place.folder) : undefined),
       withdrawCandidate: (key) => withdrawCandidate(broker.registry, key),
       readClusterObstacle: async () =>
         this.#mayCluster ? (await BROKERS_KEY.getWatched(broker.registry))?.obstacle : undefined,

@@ -16,8 +16,8 @@ export async function monitorRetention(broker: Broker, context: TaskContext): Pr
     Math.abs(freeBytes - last.freeBytes) > last.freeBytes * SIGNIFICANT_SHARE ||
     clock.now() - last.time >= REFRESH_INTERVAL_MS;
   const run = async () => {
-    const [freeBytes, server] = [await broker.freeBytes!(), broker.server?.()];
-    if (freeBytes === undefined || server === undefined || !isDue(freeBytes)) return;
+    const [freeBytes = Infinity, server] = [await broker.freeBytes!(), broker.server?.()];
+    if (freeBytes === Infinity || server === undefined || !isDue(freeBytes)) return;
     await broker.fitRetention!({ server, freeBytes });
     last = { freeBytes, time: clock.now() };
   };

@@ -1,6 +1,9 @@
-/** Reads the free space of a file system before a large write. */
+/** Reads the free space of a file system. */
 import { statfsSync, type StatsFs } from "node:fs";
 import { unlessFailing } from "../core/errors.ts";
+
+/** Too little for a typical transaction. */
+export const FULL_DISK_BYTES = 65_536;
 
 export function readFreeBytes(folder: string): number {
   const stats = readStatistics(folder);

@@ -1,26 +1,11 @@
-/** Detects a full disk from outside the node, which cannot write the problem to its status file. */
-import { statfsSync } from "node:fs";
-import { unlessFailing } from "../core/errors.ts";
+/** Detects a full disk without the node's help, because it cannot write the problem to its status file. */
+import { FULL_DISK_BYTES, isNearlyFull, readFreeBytes } from "../runtime/free_space.ts";
 import type { NodePlace } from "./data_directory.ts";
-
-/** Too little for a typical transaction. */
-const MIN_FREE_BYTES = 64 * 1024;
 
 /** Returns a description of the problem if the database or its data directory is on a full disk. */
 export function findFullDisk({ dbPath, folder }: NodePlace): string | undefined {
-  for (const path of [dbPath, folder]) {
-    const shortage = describeShortage(path);
-    if (shortage !== undefined) return `the disk is full (${shortage} at ${path}); delete files or enlarge the volume`;
-  }
-  return undefined;
-}
-
-function describeShortage(path: string): string | undefined {
-  const stats = unlessFailing(() => statfsSync(path));
-  // The data directory does not exist yet, or the file system has no statistics. Neither indicates a full disk.
-  if (stats === undefined) return undefined;
-  // File systems without a fixed capacity report totals of zero.
-  const { blocks, bavail, bsize, files, ffree } = stats;
-  if (blocks > 0 && bavail >= 0 && bavail * bsize < MIN_FREE_BYTES) return `under ${MIN_FREE_BYTES} bytes free`;
-  return files > 0 && ffree === 0 ? "no free inodes" : undefined;
+  const path = [dbPath, folder].find((path) => isNearlyFull(path, FULL_DISK_BYTES));
+  if (path === undefined) return undefined;
+  const shortage = readFreeBytes(path) < FULL_DISK_BYTES ? `under ${FULL_DISK_BYTES} bytes free` : "no free inodes";
+  return `the disk is full (${shortage} at ${path}); delete files or enlarge the volume`;
 }

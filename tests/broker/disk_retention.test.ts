@@ -3,7 +3,7 @@ import assert from "node:assert/strict";
 import { DatabaseSync } from "node:sqlite";
 import { test } from "node:test";
 import { startNode } from "../../mod.ts";
-import { readFreeBytes } from "../../src/broker/server/disk_space.ts";
+import { readFreeBytes } from "../../src/runtime/free_space.ts";
 import { type BrokerOptions, connectBroker } from "../../src/nats/jetstream_broker.ts";
 import { fitRetention } from "../../src/nats/disk_retention.ts";
 import { eventually } from "../harness/embedded.ts";
@@ -91,7 +91,7 @@ soakOnly(test)("the history of a small database does not fill a small volume", a
       app.exec(`INSERT OR REPLACE INTO t VALUES ('a', randomblob(${MIB}))`);
       await node.settled(AbortSignal.timeout(60_000));
     }
-    assert.ok(await readFreeBytes(disk.path) > 8 * MIB);
+    assert.ok(readFreeBytes(disk.path) > 8 * MIB);
   } finally {
     await node.stop();
     app.close();

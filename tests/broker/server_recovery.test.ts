@@ -74,8 +74,10 @@ test("retries a failed restart until it succeeds", async () => {
   process.kill(assertRunning(embedded.server.pid), "SIGKILL");
   await embedded.log.waitFor(/warn cannot restart the embedded broker; retrying reason=/);
   assert.equal(embedded.server.pid, undefined);
+  assert.match(embedded.server.restartFailure!, /nats-server/);
   await rename(folder.file("away"), program);
   await embedded.log.waitFor(/info embedded broker restarted/);
+  assert.equal(embedded.server.restartFailure, undefined);
   assertRunning(embedded.server.pid);
 });
 

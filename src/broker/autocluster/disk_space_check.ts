@@ -4,7 +4,7 @@
  */
 import { readdir, stat } from "node:fs/promises";
 import { join } from "node:path";
-import { readFreeBytes } from "../server/disk_space.ts";
+import { readFreeBytes } from "../../runtime/free_space.ts";
 
 /** A stream arrives as an archive and is extracted on the same disk, so it temporarily needs twice its size. */
 const SPACE_FACTOR = 2;
@@ -28,7 +28,7 @@ export interface ShrinkableStreams {
 
 /** Throws if the directory's disk has too little free space to receive streams of the given size. */
 export async function requireDiskSpace(folder: string, bytes: number, options?: ShrinkableStreams): Promise<void> {
-  const [free, needed] = [await readFreeBytes(folder), bytes * SPACE_FACTOR + HEADROOM_BYTES];
+  const [free, needed] = [readFreeBytes(folder), bytes * SPACE_FACTOR + HEADROOM_BYTES];
   if (free >= needed) return;
   if (options?.shrinkStreams) return await requireDiskSpace(folder, await options.shrinkStreams() ?? bytes);
   const [freeMiB, neededMiB] = [Math.floor(free / MIB), Math.ceil(needed / MIB)];

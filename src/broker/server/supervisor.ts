@@ -19,7 +19,7 @@ import {
   toConnectableAddress,
 } from "./server_config.ts";
 import { resetStoreIfCorrupt } from "./store_integrity.ts";
-import { hasFreeSpace, isDiskFull } from "./disk_space.ts";
+import { FULL_DISK_BYTES, readFreeBytes } from "../../runtime/free_space.ts";
 import {
   AddressInUseError,
   createDirectoryError,
@@ -60,6 +60,8 @@ const LOG_REPEAT_INTERVAL_MS = 600_000;
 /** The number of recent log lines that are kept to explain an exit. */
 const MAX_RECENT_LINES = 100;
 const DISK_FULL_REASON = "no space left on the disk";
+/** With less free space, a restarted broker would fail again immediately. */
+const MIN_RESTART_FREE_BYTES = 8 * 1024 * 1024;
 const RESTART_DELAY_MS = 100;
 const MAX_RESTART_DELAY_MS = 10_000;
 /** A run that lasts this long resets the restart backoff. */
@@ -105,6 +107,8 @@ export interface EmbeddedServer {
   readonly pid: number | undefined;
   /** The number of automatic restarts. */
   readonly restarts: number;
+  /** Why the last attempt to restart the server has failed, until one succeeds. */
+  readonly restartFailure?: string | undefined;
   /** Makes the server reload its accepted keys and certificate. The change takes effect shortly after this resolves. */
   reload(): Promise<void>;
   /** Stops the server within one second. */
@@ -202,6 +206,7 @@ class SupervisedServer implements EmbeddedServer {
   readonly certificate: BrokerCertificate | undefined;
   readonly tls: NatsTls | undefined;
   restarts = 0;
+  restartFailure: string | undefined;
   #listen = DEFAULT_LISTEN;
   #process: ServerProcess | undefined;
   #pid: number | undefined;
@@ -368,22 +373,24 @@ class SupervisedServer implements EmbeddedServer {
     let delay = firstDelay;
     while (await sleepUnlessAborted(systemClock, delay, this.#stopping.signal)) {
       delay = Math.min(delay * 2, MAX_RESTART_DELAY_MS);
-      if (!await hasFreeSpace(this.files.folder)) continue;
+      if (readFreeBytes(this.files.folder) < MIN_RESTART_FREE_BYTES) {
+        this.restartFailure = DISK_FULL_REASON;
+        continue;
+      }
       try {
         await stopOrphanedServers(this.files, this.log);
         // The cache that holds the binary can be emptied at any time.
         this.binary = await selectBinary(this.startPlan.options);
         await this.#launch();
         this.restarts++;
+        this.restartFailure = undefined;
         const downMs = Math.round(performance.now() - downSince);
         this.log.info("embedded broker restarted", { url: this.url, pid: this.pid, downMs });
         break;
       } catch (error) {
         if (this.#stopping.signal.aborted) break;
-        this.log.warn("cannot restart the embedded broker; retrying", {
-          reason: errorMessage(error),
-          waitMs: delay,
-        });
+        this.restartFailure = errorMessage(error);
+        this.log.warn("cannot restart the embedded broker; retrying", { reason: this.restartFailure, waitMs: delay });
       }
     }
     return delay;
@@ -397,8 +404,9 @@ class SupervisedServer implements EmbeddedServer {
       if (this.#stopping.signal.aborted) return undefined;
       const newLines = await this.#tail?.read().catch(() => []) ?? [];
       this.#forwardLogLines(newLines);
+      // The server's log may be on the full disk.
       const failure = newLines.find(isStorageFailure)?.text ??
-        (await isDiskFull(this.files.folder) ? DISK_FULL_REASON : undefined);
+        (readFreeBytes(this.files.folder) < FULL_DISK_BYTES ? DISK_FULL_REASON : undefined);
       if (failure !== undefined) {
         await run.stop();
         return { kind: "storage", reason: failure };

@@ -6,7 +6,7 @@ import { printConfig } from "../../config/print.ts";
 import { errorMessage, EXIT, MarmotError } from "../../core/errors.ts";
 import { resolveBrokerDirectory } from "../../broker/server/cluster_topology.ts";
 import { getBrokerFiles } from "../../broker/server/files.ts";
-import { readFreeBytes } from "../../broker/server/disk_space.ts";
+import { readFreeBytes } from "../../runtime/free_space.ts";
 import { PRIVATE_FILE_MODE, readIfExists } from "../../runtime/files.ts";
 import { DATABASE_FILE_SUFFIXES, findDatabase } from "../../state/data_directory.ts";
 import { listNodes } from "../../cluster/node_directory.ts";
@@ -36,15 +36,12 @@ export async function diagnose(
   const report = {
     time: new Date().toISOString(),
     versions: reportVersions().text.split("\n"),
-    machine: await collectSection(async () => {
-      const memory = { total: totalmem(), free: freemem() };
-      return {
-        system: `${platform()} ${release()} ${arch()}`,
-        cores: availableParallelism(),
-        memory,
-        disk: await readFreeBytes(dirname(place.dbPath)),
-      };
-    }),
+    machine: await collectSection(() => ({
+      system: `${platform()} ${release()} ${arch()}`,
+      cores: availableParallelism(),
+      memory: { total: totalmem(), free: freemem() },
+      disk: readFreeBytes(dirname(place.dbPath)),
+    })),
     // The application's arguments may contain secrets that Marmot cannot recognize.
     configuration: printConfig(effective).split("\n").filter((line) => line !== "" && !line.startsWith("command = ")),
     files: DATABASE_FILE_SUFFIXES.map((suffix) => {
