@@ -51,6 +51,8 @@ export type ProblemCode =
   | "single_broker"
   /** Another node has changes that the streams have lost. This node still replicates. */
   | "cluster_split"
+  /** Another node has applied other messages up to the same position. Both still replicate. */
+  | "history_forked"
   /** The node needs a resync, and no running node can supply one. */
   | "no_donor"
   /** A kept copy may have writes that the cluster lacks. The node replicates, but fails its check. */

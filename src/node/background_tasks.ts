@@ -30,6 +30,7 @@ import { monitorSplits } from "../cluster/splits.ts";
 import { monitorDamage } from "./damage_monitor.ts";
 import { removeAbsentNodes } from "../cluster/absent_nodes.ts";
 import { assertInvariant } from "../core/errors.ts";
+import { monitorHistory } from "./history_monitor.ts";
 import { releaseHistory } from "./history_release.ts";
 
 /** Apart from the wait for the backup, a shutdown must complete within two seconds. */
@@ -142,6 +143,7 @@ export class BackgroundTasks {
     this.backup = snapshots && this.plan.createBackup!(snapshots, broker, { ...node, settled });
     await Promise.all([
       monitorDamage(context),
+      ...broker.streams.map((_, shard) => monitorHistory(broker, shard, context)),
       monitorSplits(broker.registry, { ...context, nodeId: () => context.replication().nodeId, hasRejoined }),
       removeAbsentNodes(broker, { ...context, engine: () => context.replication().engine }),
       monitorRetention(broker, context),

@@ -99,9 +99,11 @@ function belongsToMigration({ kind, lease }: Pick<Message, "kind" | "lease">): b
 
 /** Returns true if the bytes have a valid message checksum, regardless of the message version. */
 export function hasValidChecksum(bytes: Uint8Array): boolean {
-  if (bytes.length < CHECKSUMMED_OFFSET) return false;
-  const crc = new DataView(bytes.buffer, bytes.byteOffset).getUint32(CRC_OFFSET, true);
-  return crc === crc32(bytes.subarray(CHECKSUMMED_OFFSET));
+  return bytes.length >= CHECKSUMMED_OFFSET && readChecksum(bytes) === crc32(bytes.subarray(CHECKSUMMED_OFFSET));
+}
+
+export function readChecksum(bytes: Uint8Array): number {
+  return new DataView(bytes.buffer, bytes.byteOffset).getUint32(CRC_OFFSET, true);
 }
 
 /**

@@ -29,6 +29,7 @@ import type { ChangeFeedTable } from "../../sqlite/writer/change_feed_table.ts";
 import { transaction } from "../../sqlite/driver/connection.ts";
 import { listSkipped } from "../../sqlite/metadata/conflicts.ts";
 import { type Cursor, CursorStore, readPartiallyAppliedShards } from "../../sqlite/metadata/cursors.ts";
+import { StreamHash } from "../../sqlite/metadata/stream_hash.ts";
 import { RowRejectedError } from "../../sqlite/writer/row_rejection.ts";
 import { fold } from "../../sqlite/driver/quote.ts";
 import type { RestoreBarrierStore } from "../../sqlite/metadata/restore_barriers.ts";
@@ -102,6 +103,7 @@ interface ShardState {
 export class Applier {
   readonly migration: MigrationView;
   readonly cursors: CursorStore;
+  readonly hashes: readonly StreamHash[];
   readonly repairs: RepairMessageHandler;
   readonly conflictRecorder: ConflictRecorder;
   readonly parkedTables: ParkedTables;
@@ -142,6 +144,7 @@ export class Applier {
     this.shards = Array.from({ length: options.shards }, (_, shard): ShardState => {
       return { cursor: this.cursors.read(shard), lastAccepted: new OriginMap(this.cursors.readOrigins(shard)) };
     });
+    this.hashes = this.shards.map(({ cursor }, shard) => new StreamHash(options.db, shard, cursor.sequence));
   }
 
   useSchema(mapping: TableMapping): void {
@@ -249,6 +252,7 @@ export class Applier {
       assertInvariant(message.delivery.sequence > cursor, "a cursor only advances");
       if (!this.applyMessage(message, tx, progress, lockedAt)) return;
       tx.advance(message.shard, progress, message.delivery);
+      this.hashes[message.shard]!.add(message.delivery);
       if (tx.mustCommit) return;
     }
   }
@@ -507,6 +511,7 @@ export class Applier {
       this.cursors.write(shard, progress.cursor);
       if (this.partialShards.has(shard)) this.cursors.clearPartiallyApplied(shard);
       for (const [origin, accepted] of progress.lastAccepted) this.cursors.writeLastAccepted(shard, origin, accepted);
+      this.hashes[shard]!.save(progress.cursor.sequence);
     }
   }
 

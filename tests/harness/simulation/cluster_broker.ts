@@ -141,6 +141,10 @@ export class ClusterBroker {
    */
   readonly leases = new Map<string, string>();
   up = true;
+  /** Set by a test that gives the nodes different messages. Otherwise the report of a fork is a false alarm. */
+  isForked = false;
+  /** The subscribers of messages that are not stored. */
+  readonly recipients = new Set<(subject: string, data: Uint8Array) => void>();
   /** The registry's key-value store. It exists only if the schema is replicated. */
   readonly registry: MemoryKeyValueStore | undefined;
 

@@ -4,6 +4,7 @@ import type { ClusterStream, Position } from "./cluster_broker.ts";
 import type { SimulatedNode } from "./node.ts";
 import { diffLines, hasNewerTrigger } from "./checks.ts";
 import { RANGE_STAMP_PREFIX } from "./oracle.ts";
+import { checkStoredHashes, STORED_HASHES_SQL } from "./stream_hashes.ts";
 import { Violation } from "./violation.ts";
 import type { World } from "./world.ts";
 import type { Entry } from "./entries.ts";
@@ -33,6 +34,7 @@ export function checkSettled(world: World): string | undefined {
   checkNoWriteLost(world, healthy, accepted);
   checkIntent(world, healthy, accepted);
   checkOriginOrder(world);
+  for (const { name, file } of healthy) checkStoredHashes(world.broker, name, file.rows(STORED_HASHES_SQL).flat());
   if (world.scenario.hasLeases) { for (const node of healthy) world.leases.checkResult(node, stopped === 0); }
   return undefined;
 }

@@ -1,5 +1,5 @@
 /** Simulates one process's broker connection over a network that loses, delays and duplicates messages. */
-import type { Broker, Lease, Registry } from "../../../src/core/broker_interface.ts";
+import type { Broker, Lease, Messenger, Registry } from "../../../src/core/broker_interface.ts";
 import type {
   ChangeStream,
   MessageIdentity,
@@ -77,6 +77,24 @@ export class Link implements Broker {
   private generation = 0;
 
   readonly registry: Registry;
+  /** Matches only exact subjects, and draws no random numbers. */
+  readonly messenger: Messenger = {
+    isExposed: false,
+    publish: (subject, data) => {
+      const { broker, isDead } = this.options;
+      if (this.connected && this.reachable && !isDead()) broker.recipients.forEach((send) => send(subject, data));
+      return this.connected;
+    },
+    subscribe: (pattern, listener) => {
+      const { broker, time, network, isDead } = this.options;
+      const send = (subject: string, data: Uint8Array) => {
+        if (subject !== pattern || isDead()) return;
+        time.after(network.latency, () => this.connected && this.reachable && !isDead() && listener(data, subject));
+      };
+      broker.recipients.add(send);
+      return () => broker.recipients.delete(send);
+    },
+  };
 
   constructor(readonly options: LinkOptions) {
     const { broker } = options;

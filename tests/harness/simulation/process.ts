@@ -378,7 +378,11 @@ export class SimulatedProcess {
   private log(): Log {
     const { node } = this.options;
     const createLogger = (level: string) => (message: string, fields: LogFields = {}) => {
-      if (!this.dead) node.recordLog(level, message, fields);
+      if (this.dead) return;
+      node.recordLog(level, message, fields);
+      const isFalseAlarm = level === "error" && !node.world.broker.isForked &&
+        this.running?.problems.active.some(({ code }) => code === "history_forked");
+      if (isFalseAlarm) node.world.reportViolation(new Violation("false alarm: a node reports a forked history"));
     };
     return {
       debug: createLogger("debug"),

@@ -2,13 +2,15 @@
 import { join } from "node:path";
 import { isDeepStrictEqual } from "node:util";
 import { MERGE_POLICY_KEY } from "../../../../src/sqlite/metadata/merge_policy.ts";
-import { getReachedSequence, listIncomplete, readStatus } from "../../../../src/state/status.ts";
+import { listIncomplete } from "../../../../src/state/faults.ts";
+import { getReachedSequence, readStatus } from "../../../../src/state/status.ts";
 import type { Random } from "../../random.ts";
 import { ClusterBroker } from "../cluster_broker.ts";
 import { Counters } from "../counters.ts";
 import { createInitialFile } from "../file.ts";
 import { type NetworkFaults, NO_FAULTS } from "../link.ts";
 import type { Surroundings } from "../process.ts";
+import { checkStoredHashes, STORED_HASHES_SQL } from "../stream_hashes.ts";
 import { Violation } from "../violation.ts";
 import { settled, VirtualTime } from "../virtual_time.ts";
 import { formatForTrace, type Trace } from "../world.ts";
@@ -170,6 +172,7 @@ export class SidecarCluster implements Surroundings {
       if (isQuiet) throw new Violation(differences.slice(0, MAX_LISTED_DIFFERENCES).join("\n"));
     }
     if (this.has("power")) requireNoRepair(this);
+    for (const node of nodes) checkStoredHashes(this.broker, node.name, node.column(STORED_HASHES_SQL));
     for (const { disk } of nodes) disk?.flush();
     if (this.hasStarted) this.tell("all", "nodes are right");
     const contents = nodes[0]!.readContents();
