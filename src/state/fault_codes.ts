@@ -39,6 +39,11 @@ export const FAULT_ERRORS = {
     consequence: "The application sees different data on each node.",
     remedy: () => "Correct the cause above. Marmot then continues from where it stopped.",
   },
+  history_forked: {
+    title: () => "Some nodes have applied different changes",
+    consequence: "Each side lacks rows of the other, and may be ignoring its later writes.",
+    remedy: () => 'Follow "Reunite nodes with different histories" in docs/operate/recover.md.',
+  },
   changes_set_aside: {
     title: () => "Some writes may be only in a kept copy",
     consequence: "After a restore or a power failure, the node could not tell whether it had already published them.",
