@@ -57,8 +57,13 @@ function renderTable({ simulation, mutants, torture }: SavedRuns): string {
   return `One run of each test on commit ${commits[0]}:\n\n${rows.map((row) => `| ${row.join(" | ")} |`).join("\n")}`;
 }
 
-function simulationRow({ histories, firstSeed, failedSeeds }: SimulationRun): string[] {
-  return ["Simulation", `${count(histories)} histories from seed ${firstSeed}`, `${count(failedSeeds.length)} failed`];
+function simulationRow({ histories, firstSeed, failedSeeds, limitSeeds }: SimulationRun): string[] {
+  const limits = limitSeeds === undefined ? "" : `, ${count(limitSeeds.length)} met a reported limit`;
+  return [
+    "Simulation",
+    `${count(histories)} histories from seed ${firstSeed}`,
+    `${count(failedSeeds.length)} failed${limits}`,
+  ];
 }
 
 function mutationRow({ total, firstSeed, detectedBy }: MutationRun): string[] {

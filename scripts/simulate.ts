@@ -20,6 +20,8 @@ const DEFAULT_SEEDS = 1_000;
 const SEED_LIMIT = 2 ** 31;
 /** The maximum number of failing histories to shrink. */
 const MAX_SHRUNK_FAILURES = 3;
+/** The documented limits are rare. Beyond this share of a run, a bug that resembles them is more likely. */
+const MAX_LIMIT_SHARE = 0.01;
 const PROGRESS_INTERVAL_MS = 10_000;
 /** Each mutant must be detected within this number of seeds. */
 const MUTANT_SEEDS = 2_000;
@@ -145,6 +147,7 @@ async function runOne(seed: number, steps: number | undefined, trace: boolean): 
     ...(trace ? { trace: print } : {}),
   });
   print(result.failure ?? `seed ${seed}: ${result.steps} actions, all invariants held, digest ${result.digest}`);
+  if (result.isLimit) print("This is a documented limit, and a node has reported it.");
   return result.failure === undefined ? 0 : 1;
 }
 
@@ -164,8 +167,8 @@ async function runWorker(first: number, seeds: number, stride: number, seconds: 
   for (let seed = first; seed < first + seeds && performance.now() < seconds * 1_000; seed += stride) {
     // Exit if the parent process was killed.
     if (process.ppid !== ppid) return 1;
-    const { counters, digest, failure, failedAt } = await simulate({ seed });
-    print(JSON.stringify({ seed, digest, failure, failedAt, counters: [...counters.counts] }));
+    const { counters, digest, failure, isLimit, failedAt } = await simulate({ seed });
+    print(JSON.stringify({ seed, digest, failure, isLimit, failedAt, counters: [...counters.counts] }));
   }
   return 0;
 }
@@ -221,13 +224,17 @@ async function runMany(
   const started = performance.now();
   const counters = new Counters();
   const failures: SeedReport[] = [];
+  const limitSeeds: number[] = [];
   let done = 0;
   let lastProgressAt = started;
   const recordResult = (one: SeedReport) => {
     done++;
     counters.merge(one.counters);
     if (digests) print(`${one.seed} ${one.digest}`);
-    if (one.failure !== undefined) {
+    if (one.isLimit && limitSeeds.length < Math.floor(seeds * MAX_LIMIT_SHARE)) {
+      limitSeeds.push(one.seed);
+      print(`seed ${one.seed} meets a reported limit: ${one.failure!.split("\n")[0]}`);
+    } else if (one.failure !== undefined) {
       failures.push(one);
       print(`seed ${one.seed} fails: ${one.failure.split("\n")[0]}`);
     }
@@ -247,7 +254,7 @@ async function runMany(
   const counts = Object.fromEntries([...counters.counts].sort(([a], [b]) => a < b ? -1 : 1));
   print(Object.entries(counts).map(([name, count]) => `${name} ${count}`).join(", "));
   const failed = failures.map(({ seed }) => seed);
-  if (json !== undefined) saveRun(json, { commit, firstSeed: first, histories: done, failedSeeds: failed });
+  if (json !== undefined) saveRun(json, { commit, firstSeed: first, histories: done, failedSeeds: failed, limitSeeds });
   print(
     `${done} histories in ${seconds.toFixed(0)} s, ${failed.length} failed${
       failed.length > 0 ? `: seeds ${failed.join(" ")}` : ""

@@ -129,7 +129,8 @@ export const EVENTS = {
     code: "column_values_uncertain",
     name: "replaced columns may have old values",
     level: "warn",
-    message: "if this node's migration has replaced these columns, old values may return; the file has its own values",
+    message:
+      "if this node's migration has replaced or dropped these columns, old values may return; the file has its own values",
   },
   sumUncertain: {
     code: "sum_uncertain",
@@ -259,6 +260,13 @@ export const EVENTS = {
     name: "an ON DELETE action was rejected",
     level: "warn",
     message: "cannot apply an ON DELETE action; run `marmot doctor` to find the orphaned rows",
+  },
+  orphansAdopted: {
+    code: "orphans_adopted",
+    name: "orphans reference new rows",
+    level: "warn",
+    message:
+      "new rows have the IDs of deleted rows, whose orphans now reference them; check the rows with these values",
   },
   foreignKeyUnrepaired: {
     code: "foreign_key_unrepaired",

@@ -46,7 +46,7 @@ test("a saved run replaces the previous one and records its commit", async () =>
     assert.equal(code, 0, `${stdout}${stderr}`);
     const { commit, ...saved } = JSON.parse(readFileSync(file, "utf8"));
     assert.match(commit, /^([0-9a-f]{7,}|unknown)/);
-    assert.deepEqual(saved, { firstSeed: 7, histories, failedSeeds: [] });
+    assert.deepEqual(saved, { firstSeed: 7, histories, failedSeeds: [], limitSeeds: [] });
   }
 });
 

@@ -11,6 +11,7 @@ import { SidecarCluster } from "../harness/simulation/sidecar/cluster.ts";
 import type { Sidecar } from "../harness/simulation/sidecar/node.ts";
 import { restoreDisk, saveDisk } from "../harness/simulation/sidecar/old_disks.ts";
 import { decideIfAsked } from "../harness/simulation/sidecar/operator.ts";
+import { isReportedLimit } from "../harness/simulation/sidecar/reported_limits.ts";
 import { drawScenario } from "../harness/simulation/sidecar/scenario.ts";
 import { tempFolder } from "../harness/tmp.ts";
 import { migrateOnce } from "../harness/upgrading_cluster.ts";
@@ -31,13 +32,13 @@ function readItems(db: DatabaseSync): unknown[] {
 }
 
 /** Starts two sidecars with the table `item`, and kills the second. */
-async function startPair(create = CREATE) {
+async function startPair(create = CREATE, { hasHistory = true } = {}) {
   const [folder, random, lines] = [await tempFolder(), new Random(1), [] as string[]];
   const scenario = {
     ...drawScenario(random, []),
     nodes: 2,
     wal: true,
-    hasHistory: true,
+    hasHistory,
     features: [],
     faults: NO_FAULTS,
   };
@@ -46,7 +47,8 @@ async function startPair(create = CREATE) {
   await cluster.start();
   const [server, device] = cluster.nodes as [Sidecar, Sidecar];
   const migrate = ({ app }: Sidecar, sql: string) => [plain, app].forEach((db) => migrateOnce(db, sql, sql));
-  migrate(server, create);
+  if (hasHistory) migrate(server, create);
+  else for (const db of [plain, server.app, device.app]) db.exec(create);
   await cluster.run(SETTLE_MS);
   device.alive!.kill();
   /** Lets the server publish first. */
@@ -428,4 +430,39 @@ test("an old file applies its own image and keeps its writes if its only peer ha
   device.recover();
   await world.run(6 * SETTLE_MS);
   assert.deepEqual(device.column("SELECT label || title FROM item WHERE code = 'a'"), ["Anew"]);
+});
+
+test("a column that returns to a node that is a release ahead is reported", async () => {
+  await using pair = await startPair(CREATE, { hasHistory: false });
+  const { server, device, migrate } = pair;
+  for (const node of [server, device]) migrate(node, REBUILD);
+  migrate(
+    device,
+    `CREATE TABLE new(${COLUMNS}, other); INSERT INTO new SELECT id, code, title, state, 1 FROM item;
+    DROP TABLE item; ALTER TABLE new RENAME TO item`,
+  );
+  await pair.listLosersAfterReturn("label");
+  const columns = device.column("SELECT name FROM pragma_table_info('item')");
+  const difference = `wrong schema: n2 has item(${columns})`;
+  assert.ok(isReportedLimit(difference, device.world.ledger.reports), difference);
+  assert.ok(!isReportedLimit(difference, []));
+});
+
+test("an old file that reuses the ID of an orphan's parent reports it", async () => {
+  await using pair = await startPair(`${CREATE}; CREATE TABLE note(id INTEGER PRIMARY KEY, item REFERENCES item)`);
+  const { server, device, write, migrate } = pair;
+  saveDisk(device);
+  write(device, "INSERT INTO item(code) VALUES ('e'); INSERT INTO note(item) VALUES (last_insert_rowid())");
+  migrate(server, "ALTER TABLE item ADD COLUMN label; UPDATE item SET label = 1 WHERE code = 'a'");
+  await pair.assertRightAfterReturn();
+  write(server, "PRAGMA foreign_keys = OFF; DELETE FROM item WHERE code = 'e'");
+  await pair.assertRightAfterReturn();
+  restoreDisk(device, "current");
+  device.start();
+  while (!device.alive!.started) await device.world.run(1);
+  write(device, "INSERT INTO item(code) VALUES ('f')");
+  await pair.assertRightAfterReturn();
+  const reports = device.world.ledger.reports.filter(({ code }) => code === "orphans_adopted");
+  const [reused] = server.column("SELECT id FROM item WHERE code = 'f'");
+  assert.deepEqual(reports.map(({ table, values }) => [table, values]), [["note", String(reused)]]);
 });

@@ -97,6 +97,15 @@ export class OwnSchema {
     });
   }
 
+  /** Lists the columns that the image brings back, although a further migration must have dropped them. */
+  listReturningColumns(): [table: string, column: string][] {
+    const { order, own, target } = this.rebase;
+    return Object.entries(order === "ahead" ? own.names : {}).flatMap(([name, { columns }]) =>
+      Object.keys(target.names[name]?.columns ?? {}).filter((column) => !Object.hasOwn(columns, column))
+        .map((column): [string, string] => [name, column])
+    );
+  }
+
   /** Call it once the local rows have their final IDs, and before their entries are taken. */
   matchRows(installed: InstalledState, hasMovedRows: boolean): void {
     for (const table of this.fitted) {

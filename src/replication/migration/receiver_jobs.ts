@@ -89,7 +89,7 @@ function writeRebased(context: JobContext, contents: MigrationContents, rebase: 
   const { overruled, order, isRepeated } = rebase;
   if (overruled.size > 0 || order === "diverged") saveDiscardedTables(context, overruled);
   const schema = new OwnSchema(context.db, contents, rebase);
-  const reused = schema.listReusedColumns();
+  const reused = [...schema.listReusedColumns(), ...schema.listReturningColumns()];
   if (reused.length > 0) {
     const file = saveTables(context, "own", [...new Set(reused.map(([table]) => table))], contents.after);
     context.events.push(["columnValuesUncertain", { columns: reused.map((one) => one.join(".")).join(", "), file }]);

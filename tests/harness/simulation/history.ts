@@ -70,6 +70,8 @@ export interface HistoryResult {
   readonly digest: string;
   readonly counters: Counters;
   readonly failure: string | undefined;
+  /** True if the failure is a documented limit, and Marmot has reported it. */
+  readonly isLimit?: boolean;
   /** The number of actions that reproduce the failure. */
   readonly failedAt: number;
 }

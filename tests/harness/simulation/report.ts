@@ -7,6 +7,7 @@ export interface SeedReport {
   readonly seed: number;
   readonly digest: string;
   readonly failure: string | undefined;
+  readonly isLimit?: boolean;
   readonly failedAt: number;
   readonly counters: readonly (readonly [string, number])[];
 }
@@ -17,6 +18,8 @@ export interface SimulationRun {
   readonly firstSeed: number;
   readonly histories: number;
   readonly failedSeeds: readonly number[];
+  /** The histories that have ended at a documented limit, which a node has reported. */
+  readonly limitSeeds?: readonly number[];
 }
 
 /** The result of `simulate --mutants`. */

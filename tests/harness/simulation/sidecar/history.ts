@@ -17,6 +17,7 @@ import { settled, type VirtualTime } from "../virtual_time.ts";
 import { performAction } from "./actions.ts";
 import { SplitCluster } from "./broker_disk.ts";
 import { SidecarCluster } from "./cluster.ts";
+import { isReportedLimit } from "./reported_limits.ts";
 import { addPowerCuts, drawScenario } from "./scenario.ts";
 
 export interface SidecarOptions extends Pick<HistoryOptions, "seed" | "steps" | "trace"> {
@@ -72,7 +73,8 @@ export async function runSidecarHistory(options: SidecarOptions): Promise<Histor
   }
   const story = [...cluster.story, failure].join("\n");
   const digest = createHash("sha256").update(`${cluster.story} ${time.events}`).digest("hex");
-  return { seed, steps: step, digest, counters, failure, failedAt: step, story };
+  const isLimit = failure !== undefined && isReportedLimit(failure, cluster.ledger.reports);
+  return { seed, steps: step, digest, counters, failure, isLimit, failedAt: step, story };
 }
 
 /** Leaves out the actions without which the same kind of failure occurs. Returns undefined if the history passes. */

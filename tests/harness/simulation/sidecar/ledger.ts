@@ -8,6 +8,7 @@ import { decodeFrame, decodeMessage } from "../../../../src/wire/message_codec.t
 import type { SidecarCluster } from "./cluster.ts";
 import type { Contents, Value, Values } from "./expected.ts";
 import type { Sidecar } from "./node.ts";
+import type { Report } from "./reported_limits.ts";
 import { COUNTER, MISSING_PARENT, PARENT } from "./schema.ts";
 
 /** A value in one column of one row. */
@@ -32,6 +33,8 @@ export type ChangedRows = { readonly table: string; readonly values: Values }[];
 const CONFLICTS_SQL = "SELECT id, time, table_name, winner, loser FROM __marmot__conflicts WHERE table_name <> ''";
 
 export class Ledger {
+  /** The events that the nodes have logged in this round. */
+  reports: Report[] = [];
   /** The values that the round began with or has captured, and who wrote them. */
   private readonly written = new Map<string, Fact & { readonly writer: string }>();
   /** Equal values cannot be told apart, so a value that is written again stays in this set. */
@@ -61,6 +64,7 @@ export class Ledger {
   }
 
   beginRound(contents: Contents): void {
+    this.reports = [];
     this.written.clear();
     this.replaced.clear();
     this.earlierConflicts = new Set(this.readConflicts().keys());

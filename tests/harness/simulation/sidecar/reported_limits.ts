@@ -1,0 +1,31 @@
+/** Recognizes the limits of docs/reference/edge-cases.md. A difference counts as one only if a node has reported it. */
+import type { LogFields } from "../../../../src/core/runtime_interface.ts";
+
+/** The fields of an event, and whether its node was running on a restored file. */
+export type Report = LogFields & { readonly isRestored: boolean };
+
+/** Returns true if the events of a round explain every line of its failure. */
+export function isReportedLimit(failure: string, reports: readonly Report[]): boolean {
+  return failure.split("\n").every((line) => isReported(line, reports));
+}
+
+function isReported(difference: string, reports: readonly Report[]): boolean {
+  const find = (code: string, name: string) =>
+    reports.filter((one) =>
+      one.code === code && String(one.table ?? one.tables ?? one.columns).split(", ").includes(name)
+    );
+  const has = (code: string, name: string) => find(code, name).length > 0;
+
+  const [, table, lastColumn] = /^wrong schema: \w+ has (\w+)\(.*,(\w+)\)$/.exec(difference) ?? [];
+  if (table) return has("column_values_uncertain", `${table}.${lastColumn}`);
+
+  const [, child] = /^lost silently: post = \S+ of (\w+)/.exec(difference) ?? [];
+  if (child) return has("orphans_adopted", child);
+
+  const [, filled] = /^(?:value changed|update lost): (\w+)/.exec(difference) ?? [];
+  if (filled) return find("rows_do_not_fit", filled).some(({ isRestored }) => isRestored);
+
+  const [, doubled] = /^row doubled: (\w+)/.exec(difference) ?? [];
+  return doubled !== undefined && has("rows_renumbered", doubled) &&
+    (has("uncaptured_writes_replaced", doubled) || reports.some(({ code }) => code === "lost_changes_republished"));
+}
