@@ -37,7 +37,8 @@ import { readNodeReports } from "../cluster/node_directory.ts";
 import { LEAVING_FEATURE, LEAVING_SHRINK_FEATURE, listNodesWithout } from "../cluster/node_report.ts";
 import type { BrokerRole } from "../host/departure.ts";
 import { releaseHistory } from "../node/history_release.ts";
-import { systemRuntime } from "../runtime/system_runtime.ts";
+import { withBackoff } from "../runtime/link_demand.ts";
+import { systemClock, systemRuntime } from "../runtime/system_runtime.ts";
 
 const TOPOLOGY_TIMEOUT_MS = 10_000;
 
@@ -77,7 +78,13 @@ export function createBrokerProvider(effective: EffectiveConfig, log: Log): Brok
     }
     return await node.connect(signal);
   };
-  return { connect, close: async () => await node?.close(), failed: failure.promise, role: () => node };
+  const paced = isDevice(effective.config) ? withBackoff(connect, systemClock) : connect;
+  return { connect: paced, close: async () => await node?.close(), failed: failure.promise, role: () => node };
+}
+
+/** An ephemeral node does not count, because the others must soon notice that it has disappeared. */
+function isDevice({ broker, proxy, ephemeral, natsUrl }: Config): boolean {
+  return broker === "never" && proxy === undefined && !ephemeral && natsUrl.some(isGatewayUrl);
 }
 
 type Identity = Pick<EmbeddedBrokerOptions, "key" | "keyFile" | "flags" | "isSeed">;
@@ -135,6 +142,7 @@ export async function connectServer(
     urls: config.natsUrl,
     auth,
     tls: buildClientTls(config),
+    isDevice: isDevice(config),
     ...target,
   };
   try {

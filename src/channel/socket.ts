@@ -12,6 +12,7 @@ import { setTimeout as sleep } from "node:timers/promises";
 import { errorCode, errorMessage } from "../core/errors.ts";
 import type { Log } from "../core/runtime_interface.ts";
 import { moveEntry, writeFileAtomic } from "../runtime/atomic_file.ts";
+import { linkDemand } from "../runtime/link_demand.ts";
 import { LISTEN_BACKLOG } from "../runtime/listen_backlog.ts";
 import { answerRequests, setRequested } from "../runtime/request_file.ts";
 import { Connection } from "./connection.ts";
@@ -89,6 +90,7 @@ export class ChannelListener {
   private async listen(): Promise<void> {
     const server = createServer((socket) => {
       if (!this.isPermanent) this.removeSocket();
+      linkDemand.record();
       this.accept(socket);
     });
     this.servers.add(server);

@@ -13,6 +13,7 @@ import { NODES_KEY } from "./status_poll.ts";
 const POLL_INTERVAL_MS = 15_000;
 /** While all brokers respond, a node without one polls less often, because its link may be metered. */
 const EDGE_POLL_INTERVAL_MS = 60_000;
+const DEVICE_POLL_INTERVAL_MS = 600_000;
 /** A broker that is missing for less than this may only be restarting. */
 const MIN_AWAY_MS = 25_000;
 const THROTTLE_MS = 1_000;
@@ -57,6 +58,7 @@ export async function monitorRedundancy(
       writeRedundancy(`${dbPath}-marmot`, undefined);
       throw error;
     }
+    if (registry.isDevice) return awaySince.size === 0 ? DEVICE_POLL_INTERVAL_MS : EDGE_POLL_INTERVAL_MS;
     const isQuietEdge = broker.server?.() === undefined && awaySince.size === 0;
     return timeUntilTick(clock.now(), isQuietEdge ? EDGE_POLL_INTERVAL_MS : POLL_INTERVAL_MS);
   };

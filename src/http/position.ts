@@ -2,6 +2,7 @@
 import { setTimeout as sleep } from "node:timers/promises";
 import { errorMessage } from "../core/errors.ts";
 import { joinPositions, splitPosition } from "../core/position.ts";
+import { linkDemand } from "../runtime/link_demand.ts";
 import type { Node } from "../node/node.ts";
 import {
   formatPosition,
@@ -28,6 +29,7 @@ const waitersByNode = new WeakMap<Node, PositionWaiters>();
  * @param isSync whether to wait until the node has published its pending changes and applied all stream messages
  */
 export async function checkReadiness(node: Node, isSync: boolean, signal: AbortSignal): Promise<string | undefined> {
+  linkDemand.record();
   // Check the in-memory status first, and read the database only to describe a problem.
   if (listNotReadyReasons({ running: true, ...node.status() }).length > 0) {
     const reasons = listNotReadyReasons(await readReport(node));

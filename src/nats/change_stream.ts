@@ -90,6 +90,7 @@ export class JetStreamChangeStream implements ChangeStream {
     const replicas = this.#listReplicas(info);
     const present = replicas.filter(({ state }) => state !== "away");
     const hasMajority = present.some(({ isLeader }) => isLeader) && 2 * present.length > replicas.length;
+    this.#patience.end = state.last_seq;
     this.#maxMessageBytes = computeMaxMessageBytes(config);
     this.#backpressure.limitBytes = config.max_bytes > 0 ? config.max_bytes * MAX_UNREAD_FRACTION : Infinity;
     return {
@@ -129,6 +130,7 @@ export class JetStreamChangeStream implements ChangeStream {
       `publish to the stream ${this.name}`,
       () => this.#backpressure.publish(data.length, publish),
     );
+    this.#patience.end = sequence;
     const delayMs = hasLittleMemory() ? pacer.record(data.length, getMemoryLimit(), performance.now()) : 0;
     if (delayMs > 0) await sleep(delayMs);
     return sequence;

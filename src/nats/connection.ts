@@ -7,6 +7,7 @@ import {
   type PermissionViolationError,
   type ReconnectToServerHandler,
 } from "@nats-io/transport-node";
+import { untilAborted } from "../core/async.ts";
 import { BrokerUnreachableError, EXIT, MarmotError } from "../core/errors.ts";
 import type { Log } from "../core/runtime_interface.ts";
 import { GATEWAY_ADVICE, GATEWAY_SERVER_NAME, type NatsAddress, parseNatsAddress } from "./address.ts";
@@ -18,6 +19,7 @@ import {
   isLoginRejected,
   JETSTREAM,
   jetStreamCode,
+  listCauses,
   wrapJetStreamError,
 } from "./errors.ts";
 import { LEADER_ELECTED_SUBJECT, LeaderChanges } from "./leader_changes.ts";
@@ -67,6 +69,7 @@ export class NatsLink {
     readonly log: Log,
     private readonly advice?: string,
     private readonly retriesRejections = false,
+    readonly isDevice = false,
   ) {
     this.#maxPayload = connection.info?.max_payload ?? 0;
     this.#description = describeServer(connection);
@@ -129,10 +132,7 @@ export class NatsLink {
 
   /** Sends a best-effort request to delete server state that would expire anyway. Waits briefly and never rejects. */
   async requestCleanup(operation: () => Promise<unknown>): Promise<void> {
-    let timer: ReturnType<typeof setTimeout> | undefined;
-    const timeout = new Promise<void>((resolve) => timer = setTimeout(resolve, CLEANUP_TIMEOUT_MS));
-    await Promise.race([this.request(operation).catch(() => {}), timeout]);
-    clearTimeout(timer);
+    await untilAborted(this.request(operation), AbortSignal.timeout(CLEANUP_TIMEOUT_MS)).catch(() => {});
   }
 
   async close(): Promise<void> {
@@ -223,7 +223,8 @@ export async function connectNats(options: NatsOptions, log: Log): Promise<NatsL
     requireVersion(connection.info?.version ?? "unknown", server);
     requirePayloadSize(connection.info?.max_payload ?? 0, server);
     await requireJetStream(connection, server);
-    return new NatsLink(connection, log, getGatewayAdvice(addresses), options.gateways?.retriesRejections);
+    const { gateways, isDevice } = options;
+    return new NatsLink(connection, log, getGatewayAdvice(addresses), gateways?.retriesRejections, isDevice);
   } catch (error) {
     await connection.close();
     throw error;
@@ -276,7 +277,8 @@ async function connectFirst(
 ): Promise<NatsConnection> {
   const options = buildConnectionOptions(given, addresses);
   try {
-    const connect = ({ hostPort }: NatsAddress) => connectWithRetry({ ...options, servers: [hostPort] });
+    const connect = ({ hostPort }: NatsAddress) =>
+      connectWithRetry({ ...options, servers: [hostPort] }, given.isDevice);
     const connection = await raceStaggered(addresses, connect, (late) => void late.close());
     if (addresses.length > 1) connection.setServers(addresses.map(({ hostPort }) => hostPort));
     return connection;
@@ -306,10 +308,10 @@ function combineConnectErrors(addresses: readonly NatsAddress[], causes: readonl
  * Connects, and retries briefly if the login is rejected. A server rejects logins that are in progress while it reloads
  * its configuration, which the embedded broker does whenever a node joins or is removed.
  */
-function connectWithRetry(options: NodeConnectionOptions): Promise<NatsConnection> {
+function connectWithRetry(options: NodeConnectionOptions, isDevice?: boolean): Promise<NatsConnection> {
   const policy: RetryPolicy = (error, attempt) =>
     isLoginRejected(error) && attempt + 1 < LOGIN_ATTEMPTS ? (attempt + 1) * RECONNECT_WAIT_MS : undefined;
-  return retry(() => connectTransport(options), policy, systemClock);
+  return retry(() => connectTransport(options, isDevice), policy, systemClock);
 }
 
 function requireVersion(version: string, server: string): void {
@@ -355,10 +357,7 @@ function isJetStreamMissing(error: unknown): boolean {
 }
 
 function hasNoResponders(error: unknown): boolean {
-  for (let e: unknown = error; e instanceof Error; e = e.cause) {
-    if (e instanceof errors.NoRespondersError || e.name === "JetStreamNotEnabled") return true;
-  }
-  return false;
+  return listCauses(error).some((e) => e instanceof errors.NoRespondersError || e.name === "JetStreamNotEnabled");
 }
 
 /** A leaf node with an unreachable hub looks like a server without JetStream, so "no responders" is retryable. */

@@ -65,14 +65,15 @@ export function jetStreamCode(error: unknown): number | undefined {
   return error instanceof JetStreamApiError ? error.code : undefined;
 }
 
+export function listCauses(error: unknown): Error[] {
+  return error instanceof Error ? [error, ...listCauses(error.cause)] : [];
+}
+
 /**
  * Joins the messages and codes of an error and its causes. nats.js and the runtimes put the reason at different levels.
  */
 function joinErrorTexts(error: unknown): string {
-  const texts: string[] = [];
-  for (let e: unknown = error; e instanceof Error && texts.length < 10; e = e.cause) {
-    texts.push(e.message, "code" in e ? String(e.code) : "");
-  }
+  const texts = listCauses(error).slice(0, 5).flatMap((e) => [e.message, "code" in e ? String(e.code) : ""]);
   return texts.length > 0 ? texts.filter((text) => text !== "").join(": ") : String(error);
 }
 
@@ -233,10 +234,7 @@ export function wrapConsumerError(action: string, error: unknown): unknown {
 
 /** Returns the subject of a permission violation in the error or its causes. */
 export function findDeniedSubject(error: unknown): string | undefined {
-  for (let e: unknown = error; e instanceof Error; e = e.cause) {
-    if (e instanceof errors.PermissionViolationError) return e.subject;
-  }
-  return undefined;
+  return listCauses(error).find((e) => e instanceof errors.PermissionViolationError)?.subject;
 }
 
 /**

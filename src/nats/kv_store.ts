@@ -8,6 +8,7 @@ import { headers, type Msg } from "@nats-io/transport-node";
 import type { NatsLink } from "./connection.ts";
 import { JETSTREAM, jetStreamCode } from "./errors.ts";
 import type { RequestKind } from "./leader_changes.ts";
+import { subscribeTo } from "./transport.ts";
 
 /** Long enough to cover a leader election. */
 const REQUEST_TIMEOUT_MS = 5_000;
@@ -47,17 +48,7 @@ export class KvStore {
    * @returns a function that unsubscribes
    */
   subscribe(pattern: string, listener: (message: Msg) => void): () => void {
-    return this.#listen(this.#subject(pattern), listener);
-  }
-
-  #listen(subject: string, listener: (message: Msg) => void): () => void {
-    // A failed join closes its connection. The caller learns of that from its next read.
-    if (this.link.connection.isClosed()) return () => {};
-    const subscription = this.link.connection.subscribe(subject, {
-      // The link reports a denied subscription.
-      callback: (error, message) => error === null ? listener(message) : undefined,
-    });
-    return () => subscription.unsubscribe();
+    return subscribeTo(this.link.connection, this.#subject(pattern), listener);
   }
 
   /** Sends a value to the listeners of `onAnnouncement` without storing it. Unlike writes, it reaches leaf nodes. */
@@ -67,7 +58,7 @@ export class KvStore {
 
   /** @returns a function that unsubscribes */
   onAnnouncement(pattern: string, listener: (message: Msg) => void): () => void {
-    return this.#listen(this.#announcementSubject(pattern), listener);
+    return subscribeTo(this.link.connection, this.#announcementSubject(pattern), listener);
   }
 
   /** Every user who can make requests may publish and subscribe below `_INBOX`. */
@@ -95,8 +86,9 @@ export class KvStore {
     return Object.keys(state.subjects ?? {}).map((subject) => subject.slice(this.#subject(prefix).length));
   }
 
-  /** Writes the key whatever its revision. */
+  /** Announces the value, and writes the key whatever its revision. */
   async put(key: string, text: string): Promise<void> {
+    this.announce(key, text);
     await this.#request("once", () => this.#publish(key, text, undefined, undefined));
   }
 

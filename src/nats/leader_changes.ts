@@ -5,6 +5,7 @@
 import type { NatsConnection } from "@nats-io/transport-node";
 import { isWithoutResponders } from "./errors.ts";
 import { setResponseTimeout } from "./response_timeout.ts";
+import { subscribeTo } from "./transport.ts";
 
 /** A new leader announces itself on this subject, followed by the stream's name. */
 export const LEADER_ELECTED_SUBJECT = "$JS.EVENT.ADVISORY.STREAM.LEADER_ELECTED";
@@ -63,15 +64,12 @@ export class LeaderChanges {
   #subscribe(stream: string): Set<NewLeaderListener> {
     const pending = new Set<NewLeaderListener>();
     this.#pending.set(stream, pending);
-    this.connection.subscribe(`${LEADER_ELECTED_SUBJECT}.${stream}`, {
-      callback: (error) => {
-        // The link reports a denied subscription. Requests then wait for their timeouts.
-        if (error !== null) return;
-        const earlier = new Set(pending);
-        setResponseTimeout(this.connection, TAKEOVER_MS, () => {
-          for (const onNewLeader of pending) onNewLeader(earlier.has(onNewLeader));
-        });
-      },
+    // If the subscription is denied, requests wait for their timeouts.
+    subscribeTo(this.connection, `${LEADER_ELECTED_SUBJECT}.${stream}`, () => {
+      const earlier = new Set(pending);
+      setResponseTimeout(this.connection, TAKEOVER_MS, () => {
+        for (const onNewLeader of pending) onNewLeader(earlier.has(onNewLeader));
+      });
     });
     return pending;
   }

@@ -4,8 +4,10 @@
  */
 import { setTimeout as sleep } from "node:timers/promises";
 import type { Lease } from "../core/broker_interface.ts";
-import { errorMessage, IdentityConflictError, unlessFailing } from "../core/errors.ts";
+import { IdentityConflictError, unlessFailing } from "../core/errors.ts";
 import type { Log } from "../core/runtime_interface.ts";
+import { runTask, type WakeSource } from "../core/task_runner.ts";
+import { systemClock } from "../runtime/system_runtime.ts";
 import type { KvEntry, KvStore } from "./kv_store.ts";
 
 export interface LeaseTimes {
@@ -20,8 +22,8 @@ export interface LeaseTimes {
 
 /** Version 0.3 does not ask for a renewal, and takes over a lease that has not been renewed for 15 seconds. */
 export const LEASE_TIMES: LeaseTimes = { ttlMs: 20_000, renewMs: 14_000, pollMs: 500, answerMs: 10_000 };
-/** The delay before a failed renewal is repeated, unless regular renewals are more frequent. */
-const RETRY_MS = 3_000;
+/** A device's lease can outlast a reboot, so its successor waits only briefly for an answer. */
+export const DEVICE_LEASE_TIMES: LeaseTimes = { ...LEASE_TIMES, ttlMs: 70_000, renewMs: 60_000, answerMs: 3_000 };
 
 export interface LeaseClaim {
   readonly nodeId: string;
@@ -49,7 +51,7 @@ export async function acquireLease(
     const isAbandoned = stored.revision === first?.revision && performance.now() > deadline;
     if (current === undefined || current.nonce === claim.nonce || current.holder === claim.holder || isAbandoned) {
       const revision = await store.set(key, serializeClaim(claim), stored.revision, times.ttlMs);
-      if (revision !== undefined) return new RenewedLease(store, key, claim, times, log, revision);
+      if (revision !== undefined) return keepLease(store, key, claim, times, revision);
       continue;
     }
     if (first === undefined) log.info("waiting for another holder's lease to expire", { holder: current.holder });
@@ -87,88 +89,34 @@ function identityConflictError(claim: LeaseClaim, current: LeaseValue): Identity
   );
 }
 
-/** A lease that is renewed until it is released or lost. After a broker outage, it is reacquired. */
-class RenewedLease implements Lease {
-  readonly #lost = new AbortController();
-  #timer: ReturnType<typeof setTimeout> | undefined;
-  #renewing: Promise<void> | undefined;
-  #released = false;
-  readonly #stopWatchingLink: () => void;
-  readonly #stopWatchingRequests: () => void;
-
-  constructor(
-    private readonly store: KvStore,
-    private readonly key: string,
-    private readonly claim: LeaseClaim,
-    private readonly times: LeaseTimes,
-    private readonly log: Log,
-    private revision: number,
-  ) {
-    this.#stopWatchingLink = store.link.onChange((connected) => {
-      if (connected) this.#scheduleRenewal(0);
-    });
-    this.#stopWatchingRequests = store.onAnnouncement(getRenewalRequestKey(key), () => this.#scheduleRenewal(0));
-    this.#scheduleRenewal(times.renewMs);
-  }
-
-  get lost(): AbortSignal {
-    return this.#lost.signal;
-  }
-
-  async release(): Promise<void> {
-    if (this.#released) return;
-    this.#stopRenewing();
-    await this.store.link.requestCleanup(() => this.#deleteKey());
-  }
-
-  async #deleteKey(): Promise<void> {
-    await this.#renewing;
-    if (this.lost.aborted) return;
-    await this.store.delete(this.key, this.revision);
-  }
-
-  #stopRenewing(): void {
-    this.#released = true;
-    clearTimeout(this.#timer);
-    this.#stopWatchingLink();
-    this.#stopWatchingRequests();
-  }
-
-  #scheduleRenewal(ms: number): void {
-    clearTimeout(this.#timer);
-    if (this.#released) return;
-    this.#timer = setTimeout(() => {
-      this.#renewing ??= this.#renew().then((isRenewed) => {
-        this.#renewing = undefined;
-        this.#scheduleRenewal(Math.min(this.times.renewMs, isRenewed ? Infinity : RETRY_MS));
-      });
-    }, ms);
-  }
-
-  async #renew(): Promise<boolean> {
-    if (!this.store.link.connected) return false;
-    try {
-      const renewed = await this.store.set(this.key, serializeClaim(this.claim), this.revision, this.times.ttlMs);
-      const revision = renewed ?? await this.#reacquire();
-      this.revision = revision ?? this.revision;
-      return revision !== undefined;
-    } catch (error) {
-      this.log.debug("lease renewal failed; will retry", {
-        error: errorMessage(error),
-      });
-      return false;
-    }
-  }
-
+/** Renews a lease until it is released or lost. After a broker outage, it is reacquired. */
+function keepLease(store: KvStore, key: string, claim: LeaseClaim, times: LeaseTimes, revision: number): Lease {
+  const { link } = store;
+  const [lost, released] = [new AbortController(), new AbortController()];
+  const write = (expected: number) => store.set(key, serializeClaim(claim), expected, times.ttlMs);
   /** Handles a revision conflict: the key expired, a renewal's response was lost, or another process took the lease. */
-  async #reacquire(): Promise<number | undefined> {
-    const stored = await this.store.get(this.key);
+  const reacquire = async () => {
+    const stored = await store.get(key);
     const current = parseLease(stored);
-    if (current !== undefined && current.nonce !== this.claim.nonce) {
-      this.#stopRenewing();
-      this.#lost.abort(identityConflictError(this.claim, current));
-      return undefined;
-    }
-    return await this.store.set(this.key, serializeClaim(this.claim), stored.revision, this.times.ttlMs);
-  }
+    if (current === undefined || current.nonce === claim.nonce) return await write(stored.revision);
+    released.abort();
+    lost.abort(identityConflictError(claim, current));
+  };
+  const run = async () => {
+    const renewed = await write(revision) ?? await reacquire();
+    if (renewed === undefined) throw new Error("another process has written its key");
+    revision = renewed;
+  };
+  const wakeOn: WakeSource[] = [
+    (wake) => link.onChange(wake),
+    (wake) => store.onAnnouncement(getRenewalRequestKey(key), wake),
+  ];
+  const task = { name: "renew the node's lease", wakeOn, intervalMs: times.renewMs, startsAsleep: true, run };
+  const renewing = runTask(task, { runtime: { clock: systemClock, log: link.log }, signal: released.signal });
+  const release = async () => {
+    if (released.signal.aborted) return;
+    released.abort();
+    await link.requestCleanup(() => renewing.then(() => lost.signal.aborted || store.delete(key, revision)));
+  };
+  return { lost: lost.signal, release };
 }

@@ -3,6 +3,7 @@ import type { Socket } from "node:net";
 import type { NatsConnectionImpl } from "@nats-io/transport-node";
 import type { Messenger } from "../core/broker_interface.ts";
 import type { NatsLink } from "./connection.ts";
+import { subscribeTo } from "./transport.ts";
 
 const NO_RESPONDERS_STATUS = 503;
 const LOOPBACK = /^(localhost|127(\.\d+){3}|\[?::1\]?):\d+$/;
@@ -33,16 +34,10 @@ export function createMessenger(link: NatsLink, streamPrefix: string): Messenger
       return true;
     },
     subscribe(pattern, listener) {
-      if (connection.isClosed()) return () => {};
-      const subscription = connection.subscribe(prefix + pattern, {
-        callback(error, message) {
-          // The link reports a denied subscription.
-          if (error !== null) return;
-          const isReturned = message.headers?.code === NO_RESPONDERS_STATUS;
-          listener(isReturned ? undefined : message.data, message.subject.slice(prefix.length));
-        },
+      return subscribeTo(connection, prefix + pattern, (message) => {
+        const isReturned = message.headers?.code === NO_RESPONDERS_STATUS;
+        listener(isReturned ? undefined : message.data, message.subject.slice(prefix.length));
       });
-      return () => subscription.unsubscribe();
     },
   };
 }

@@ -29,6 +29,8 @@ export interface NatsOptions {
   readonly auth?: NatsAuth | undefined;
   readonly tls?: NatsTls | undefined;
   readonly gateways?: GatewayAccess | undefined;
+  /** See `Registry.isDevice`. */
+  readonly isDevice?: boolean;
   /** The client name shown in the server's connection list. */
   readonly name?: string | undefined;
 }

@@ -11,7 +11,7 @@ import type { NatsLink } from "./connection.ts";
 import { JETSTREAM, jetStreamCode, wrapJetStreamError } from "./errors.ts";
 import { KvStore } from "./kv_store.ts";
 import { KvWatcher, SWEEP_INTERVAL_MS } from "./kv_watcher.ts";
-import { acquireLease, LEASE_TIMES, type LeaseTimes } from "./lease.ts";
+import { acquireLease, DEVICE_LEASE_TIMES, LEASE_TIMES, type LeaseTimes } from "./lease.ts";
 import { findStream } from "./stream_setup.ts";
 import { BROKERS_KEY_NAME, parseReplicaCount } from "./replica_count.ts";
 
@@ -133,6 +133,10 @@ export class KvRegistry implements Registry {
     return this.options.replicas ?? DEFAULT_REPLICAS;
   }
 
+  get isDevice(): boolean {
+    return this.store.link.isDevice;
+  }
+
   /** @param knownShards the stored shard count, if it has been read already. It never changes. */
   constructor(
     private readonly store: KvStore,
@@ -169,11 +173,8 @@ export class KvRegistry implements Registry {
   }
 
   async agreePlacement(table: string, proposal: TablePlacement): Promise<TablePlacement> {
-    const text = await this.#setIfAbsent(placementKey(table), JSON.stringify({ table, ...proposal })).catch(
-      (error) => {
-        throw wrapJetStreamError(`agree on the placement of the table ${JSON.stringify(table)}`, error);
-      },
-    );
+    const text = await this.#setIfAbsent(placementKey(table), JSON.stringify({ table, ...proposal }))
+      .catch(failTo(`agree on the placement of the table ${JSON.stringify(table)}`));
     const agreed = parseAgreement(text, table);
     if (agreed !== undefined) return agreed;
     throw new MarmotError(
@@ -185,16 +186,16 @@ export class KvRegistry implements Registry {
     );
   }
 
-  async change(key: string, change: (text: string | undefined) => string | undefined): Promise<string | undefined> {
-    try {
-      for (;;) {
-        const { text, revision } = await this.store.get(key);
-        const next = change(text);
-        if (next === undefined) return text;
-        if (await this.store.set(key, next, revision) !== undefined) return next;
-      }
-    } catch (error) {
-      throw wrapJetStreamError(`update the registry entry ${key}`, error);
+  change(key: string, change: (text: string | undefined) => string | undefined): Promise<string | undefined> {
+    return this.#change(key, change).catch(failTo(`update the registry entry ${key}`));
+  }
+
+  async #change(key: string, change: (text: string | undefined) => string | undefined): Promise<string | undefined> {
+    for (;;) {
+      const { text, revision } = await this.store.get(key);
+      const next = change(text);
+      if (next === undefined) return text;
+      if (await this.store.set(key, next, revision) !== undefined) return next;
     }
   }
 
@@ -203,20 +204,11 @@ export class KvRegistry implements Registry {
   }
 
   async readWatched(key: string): Promise<string | undefined> {
-    try {
-      return (await this.watcher.read(key)).text;
-    } catch (error) {
-      throw wrapJetStreamError(`read the registry entry ${key}`, error);
-    }
+    return (await this.watcher.read(key).catch(failTo(`read the registry entry ${key}`))).text;
   }
 
   async put(key: string, text: string): Promise<void> {
-    try {
-      this.store.announce(key, text);
-      await this.store.put(key, text);
-    } catch (error) {
-      throw wrapJetStreamError(`update the registry entry ${key}`, error);
-    }
+    await this.store.put(key, text).catch(failTo(`update the registry entry ${key}`));
   }
 
   onWrite(pattern: string, listener: (text: string | undefined) => void): () => void {
@@ -233,7 +225,7 @@ export class KvRegistry implements Registry {
   }
 
   async lease(nodeId: string, nonce: string, holder: string, signal?: AbortSignal): Promise<Lease> {
-    const times = this.options.leaseTimes ?? LEASE_TIMES;
+    const times = this.options.leaseTimes ?? (this.isDevice ? DEVICE_LEASE_TIMES : LEASE_TIMES);
     try {
       return await acquireLease(this.store, `lease.${nodeId}`, { nodeId, nonce, holder }, times, this.log, signal);
     } catch (error) {
@@ -247,28 +239,16 @@ export class KvRegistry implements Registry {
   }
 
   async listRecentlyLeased(): Promise<ReadonlySet<string>> {
-    try {
-      return new Set(await this.store.listSuffixes("lease."));
-    } catch (error) {
-      throw wrapJetStreamError("list the leases of the nodes", error);
-    }
+    return new Set(await this.store.listSuffixes("lease.").catch(failTo("list the leases of the nodes")));
   }
 
   async #read(key: string): Promise<string | undefined> {
-    try {
-      return (await this.store.get(key)).text;
-    } catch (error) {
-      throw wrapJetStreamError(`read the registry entry ${key}`, error);
-    }
+    return (await this.store.get(key).catch(failTo(`read the registry entry ${key}`))).text;
   }
 
   /** Stores `proposal` unless the key already has a value, and returns the key's value. */
   async #setIfAbsent(key: string, proposal: string): Promise<string> {
-    for (;;) {
-      const { text, revision } = await this.store.get(key);
-      if (text !== undefined) return text;
-      if (await this.store.set(key, proposal, revision) !== undefined) return proposal;
-    }
+    return (await this.#change(key, (text) => text === undefined ? proposal : undefined))!;
   }
 
   /** Detects streams that were created for a different shard count, in case the registry was lost. */
@@ -286,6 +266,10 @@ export class KvRegistry implements Registry {
       EXIT.refused,
     );
   }
+}
+
+function failTo(action: string): (error: unknown) => Promise<never> {
+  return (error) => Promise.reject(wrapJetStreamError(action, error));
 }
 
 /** Hashes the table name, because it may contain characters that are invalid in a key. */

@@ -16,20 +16,13 @@ export async function raceStaggered<Candidate, Result>(
   attempt: (candidate: Candidate) => Promise<Result>,
   discard: (late: Result) => void,
 ): Promise<Result> {
-  const first = Promise.withResolvers<Result>();
-  const failures = new Array<unknown>(candidates.length);
-  const attempts: Promise<void>[] = [];
-  let isFound = false;
-  const onSuccess = (result: Result) => {
-    if (isFound) return discard(result);
-    isFound = true;
-    first.resolve(result);
-  };
-  for (const [index, candidate] of candidates.entries()) {
-    attempts.push(attempt(candidate).then(onSuccess, (error) => void (failures[index] = error)));
-    await Promise.race([first.promise, Promise.all(attempts), sleep(STAGGER_DELAY_MS, undefined, { ref: false })]);
-    if (isFound) break;
+  const attempts: Promise<Result>[] = [];
+  for (const candidate of candidates) {
+    attempts.push(attempt(candidate));
+    const hasSucceeded = Promise.any(attempts).then(() => true, () => false);
+    if (await Promise.race([hasSucceeded, sleep(STAGGER_DELAY_MS, false, { ref: false })])) break;
   }
-  void Promise.all(attempts).then(() => first.reject(new AggregateError(failures)));
-  return await first.promise;
+  const winner = await Promise.any(attempts.map((one, index) => one.then(() => index)));
+  for (const other of attempts.toSpliced(winner, 1)) other.then(discard, () => {/* One success is enough. */});
+  return await attempts[winner]!;
 }

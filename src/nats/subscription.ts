@@ -1,6 +1,7 @@
 /** Implements an ordered push consumer that delivers messages without gaps and then throws the error that ended it. */
 import { AckPolicy, DeliverPolicy, type JetStreamManager } from "@nats-io/jetstream";
 import { createInbox, type Msg, nanos, nuid, type Subscription as NatsSubscription } from "@nats-io/transport-node";
+import { untilAborted } from "../core/async.ts";
 import type { StreamMessage, Subscription } from "../core/change_stream_interface.ts";
 import { errorMessage, MarmotError, StreamGapError, SubscriptionLostError } from "../core/errors.ts";
 import { setAlignedInterval } from "../core/ticks.ts";
@@ -10,6 +11,8 @@ import { wrapConsumerError, wrapIfPermanent } from "./errors.ts";
 import type { ReleaseSlot } from "./catch_up_scheduler.ts";
 
 const HEARTBEAT_INTERVAL_MS = 2_000;
+/** A device's heartbeats are this many ticks further apart, which still keeps a NAT mapping alive. */
+const DEVICE_EXTRA_TICKS = 20;
 /**
  * Interval between activity checks. After MAX_IDLE_TICKS checks without activity, the consumer's server is presumed
  * dead.
@@ -50,6 +53,8 @@ export type GapCheck = (sequence: number, received: number) => Promise<StreamGap
  */
 export interface HeartbeatPatience {
   factor: number;
+  /** The stream's last known sequence. Until it has arrived, a device is as impatient as any other node. */
+  end?: number;
 }
 
 export interface SubscriptionSource {
@@ -82,6 +87,7 @@ export class PushSubscription implements Subscription {
   #hasReceived = false;
   #isPinging = false;
   #idleTicks = 0;
+  #extraTicks = 0;
   /** Idle ticks since the connection was last busy. */
   #quietTicks = 0;
   /** The connection's received byte count at the previous tick. */
@@ -92,11 +98,9 @@ export class PushSubscription implements Subscription {
   /** True if the most recently received message was the last one in the stream. */
   #caughtUp = false;
   #releaseSlot: ReleaseSlot | undefined;
-  readonly #stopIdleChecks: () => void;
+  readonly #watches = new DisposableStack();
   /** The server delivers nothing until this subscription exists. */
   #inbox: NatsSubscription | undefined;
-  readonly #stopWatchingLink: () => void;
-  readonly #stopWatchingRejections: () => void;
   readonly #consumer = `marmot_${nuid.next()}`;
   readonly #subject: string;
   private readonly link: NatsLink;
@@ -109,17 +113,17 @@ export class PushSubscription implements Subscription {
     this.#nextSequence = sequence;
     this.#subject = createInbox();
     // End on reconnect instead of on disconnect, so that the caller can resubscribe immediately.
-    this.#stopWatchingLink = link.onChange((connected) => {
+    this.#watches.defer(link.onChange((connected) => {
       // Otherwise the server would resume delivery after the reconnect and delay other traffic by megabytes.
       if (!connected) this.#unlisten();
       if (connected || link.closed) this.#endAsLost("the connection was lost");
-    });
-    this.#stopWatchingRejections = link.onRejection((rejection) => {
+    }));
+    this.#watches.defer(link.onRejection((rejection) => {
       if (rejection instanceof MarmotError) this.#end(rejection);
       // A flow control response was denied, and the server would wait for it indefinitely.
       else if (rejection.subject.includes(this.#consumer)) this.#endWithError(rejection);
-    });
-    this.#stopIdleChecks = setAlignedInterval(() => this.#checkIdle(), IDLE_TICK_MS);
+    }));
+    this.#watches.defer(setAlignedInterval(() => this.#checkIdle(), IDLE_TICK_MS));
   }
 
   /**
@@ -168,7 +172,7 @@ export class PushSubscription implements Subscription {
       this.#queue.length = 0;
       this.#head = 0;
       if (this.#endReason !== undefined) throw this.#endReason;
-      await this.#waitForDelivery(signal);
+      await untilAborted(new Promise<void>((resolve) => this.#wake = resolve), signal);
     }
     const batch: StreamMessage[] = [];
     let bytes = 0;
@@ -213,7 +217,7 @@ export class PushSubscription implements Subscription {
       ack_policy: AckPolicy.None,
       max_deliver: 1,
       flow_control: true,
-      idle_heartbeat: nanos(HEARTBEAT_INTERVAL_MS),
+      idle_heartbeat: nanos(HEARTBEAT_INTERVAL_MS + (this.link.isDevice ? DEVICE_EXTRA_TICKS * IDLE_TICK_MS : 0)),
       inactive_threshold: nanos(INACTIVE_THRESHOLD_MS),
       mem_storage: true,
       num_replicas: 1,
@@ -240,22 +244,6 @@ export class PushSubscription implements Subscription {
 
   #unlisten(): void {
     if (this.#inbox?.isClosed() === false) this.#inbox.unsubscribe();
-  }
-
-  /** Resolves when something is received or the subscription ends. */
-  #waitForDelivery(signal: AbortSignal): Promise<void> {
-    return new Promise((resolve, reject) => {
-      const abort = (): void => {
-        this.#wake = undefined;
-        reject(signal.reason);
-      };
-      signal.addEventListener("abort", abort, { once: true });
-      this.#wake = () => {
-        this.#wake = undefined;
-        signal.removeEventListener("abort", abort);
-        resolve();
-      };
-    });
   }
 
   /** Answers the flow control requests at the head of the queue, since all earlier messages have been read. */
@@ -346,7 +334,8 @@ export class PushSubscription implements Subscription {
     const isBusy = inBytes - this.#lastConnectionBytes > BUSY_BYTES_PER_TICK;
     this.#lastConnectionBytes = inBytes;
     if (!this.link.connected || this.#inbox === undefined) return this.#resetIdleTicks();
-    if (this.#isPinging) return;
+    const isMessageDue = this.#queue.length === 0 && this.#nextSequence <= (this.source.patience.end ?? 0);
+    if (this.#isPinging || (this.link.isDevice && !isMessageDue && this.#extraTicks++ < DEVICE_EXTRA_TICKS)) return;
     this.#idleTicks++;
     this.#quietTicks = isBusy ? 0 : this.#quietTicks + 1;
     if (this.#idleTicks * IDLE_TICK_MS <= HEARTBEAT_INTERVAL_MS) return;
@@ -365,7 +354,7 @@ export class PushSubscription implements Subscription {
   }
 
   #resetIdleTicks(): void {
-    this.#idleTicks = this.#quietTicks = 0;
+    this.#idleTicks = this.#quietTicks = this.#extraTicks = 0;
   }
 
   #endAsLost(reason: string): void {
@@ -385,9 +374,7 @@ export class PushSubscription implements Subscription {
   #end(reason: Error): void {
     if (this.#endReason !== undefined) return;
     this.#endReason = reason;
-    this.#stopIdleChecks();
-    this.#stopWatchingLink();
-    this.#stopWatchingRejections();
+    this.#watches.dispose();
     this.#unlisten();
     this.#wake?.();
   }

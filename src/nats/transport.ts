@@ -2,14 +2,16 @@
 import type { Socket } from "node:net";
 import type { TLSSocket } from "node:tls";
 import { type ConnectionOptions, type NatsConnection, NatsConnectionImpl, type Server } from "@nats-io/transport-node";
-import { errors, type Parser, setTransportFactory, timeout } from "@nats-io/transport-node";
+import { errors, type Msg, type Parser, setTransportFactory, timeout } from "@nats-io/transport-node";
 // The package's index does not export this module. The pinned version in package.json keeps the path stable.
 import { nodeResolveHost, NodeTransport } from "@nats-io/transport-node/lib/node_transport.js";
 import { createTlsAdapter } from "../runtime/tls.ts";
 import type { GatewayAccess } from "./options.ts";
 import { useResponseTimeouts } from "./response_timeout.ts";
 import { setAlignedInterval } from "../core/ticks.ts";
+import { linkDemand, withBackoff } from "../runtime/link_demand.ts";
 import { hasLittleMemory } from "../runtime/memory_limit.ts";
+import { systemClock } from "../runtime/system_runtime.ts";
 import { collectBuffers } from "../runtime/buffer_collector.ts";
 
 /** Idle time is counted in ticks, so that a blocked event loop does not cause a disconnect. */
@@ -50,6 +52,8 @@ interface GatewayTls {
  */
 class GuardedTransport extends NodeTransport {
   idleTicks = 0;
+  /** True if the server has been silent since this client last sent data or needed the link. */
+  isAwaited = false;
   #isAbandoned = false;
 
   constructor() {
@@ -101,7 +105,12 @@ class GuardedTransport extends NodeTransport {
 
   override setupHandlers(): void {
     super.setupHandlers();
-    this.socket.on("data", () => this.idleTicks = 0);
+    this.socket.on("data", () => [this.idleTicks, this.isAwaited] = [0, false]);
+  }
+
+  override send(frame: Uint8Array): void {
+    this.isAwaited = true;
+    super.send(frame);
   }
 
   override async *iterate(): AsyncIterableIterator<Uint8Array> {
@@ -121,14 +130,17 @@ class GuardedTransport extends NodeTransport {
 }
 
 /** Disconnects when the server stays silent despite a ping. Any data counts as activity. */
-function watchLiveness(connection: NatsConnectionImpl, tickMs: number): void {
+function watchLiveness(connection: NatsConnectionImpl, tickMs: number, isDevice: boolean): void {
   const { protocol } = connection;
   const raisedLimits = new Map<string | undefined, number>();
-  let calmTicks = 0;
+  let [calmTicks, demands] = [0, linkDemand.count];
   const stop = setAlignedInterval(() => {
     if (!protocol.connected) return;
     const transport = protocol.transport as unknown as GuardedTransport;
-    const idleTicks = ++transport.idleTicks;
+    transport.isAwaited ||= demands !== linkDemand.count;
+    demands = linkDemand.count;
+    // Silence is normal for a device. Its subscriptions send a ping when they miss a heartbeat.
+    const idleTicks = isDevice && !transport.isAwaited ? 0 : ++transport.idleTicks;
     calmTicks = idleTicks < INITIAL_IDLE_LIMIT_TICKS ? calmTicks + 1 : 0;
     if (calmTicks === RESET_LIMIT_AFTER_TICKS) raisedLimits.clear();
     if (idleTicks === PING_AFTER_TICKS) connection.flush().catch(() => {/* The connection is already lost. */});
@@ -164,6 +176,15 @@ function reconnectOnProtocolErrors({ protocol }: NatsConnectionImpl): void {
   };
   let parser = guard(protocol.parser);
   Object.defineProperty(protocol, "parser", { get: () => parser, set: (next: Parser) => parser = guard(next) });
+}
+
+/** Returns a function that unsubscribes. The link reports a denied subscription. */
+export function subscribeTo(connection: NatsConnection, subject: string, listener: (message: Msg) => void): () => void {
+  // A failed join closes its connection. The caller learns of that from its next request.
+  if (connection.isClosed()) return () => {};
+  const callback = (error: Error | null, message: Msg) => error === null ? listener(message) : undefined;
+  const subscription = connection.subscribe(subject, { callback });
+  return () => subscription.unsubscribe();
 }
 
 /** Returns the number of bytes received of a message that is still arriving. */
@@ -205,15 +226,24 @@ function keepGuardedTransport(connection: NatsConnectionImpl): void {
   };
 }
 
+function backOffWhileOffline(connection: NatsConnectionImpl): void {
+  const closed = new AbortController();
+  void connection.closed().then(() => closed.abort());
+  const dial = withBackoff(connection.protocol._doDial.bind(connection.protocol), systemClock);
+  connection.protocol._doDial = (server) => dial(server, closed.signal);
+}
+
 /** Replaces `connect` from @nats-io/transport-node. */
 export async function connectTransport(
   { pingInterval = TICK_MS, ...options }: ConnectionOptions,
+  isDevice = false,
 ): Promise<NatsConnection> {
   selectGuardedTransport();
   const maxPingOut = Number.MAX_SAFE_INTEGER;
   const connection = await NatsConnectionImpl.connect({ maxPingOut, ...options }) as NatsConnectionImpl;
   keepGuardedTransport(connection);
-  watchLiveness(connection, pingInterval);
+  watchLiveness(connection, pingInterval, isDevice);
+  if (isDevice) backOffWhileOffline(connection);
   reconnectOnProtocolErrors(connection);
   // With rare pings, a server that hangs would delay a request's timeout for minutes.
   if (pingInterval === TICK_MS) useResponseTimeouts(connection);

@@ -78,7 +78,7 @@ export class BrokerLink {
     }, { logsLoss: true });
     if (this.isConnected) log.info("broker connection established", { broker: this.description });
     signal.addEventListener("abort", unsubscribe, { once: true });
-    this.tasks.push(monitorStreamSizes(broker.streams, this.streamStates, runtime, problems, signal));
+    this.tasks.push(monitorStreamSizes(broker, this.streamStates, runtime, problems, signal));
     this.tasks.push(new BacklogMonitor(this, engine, runtime, problems, this.options.isMigrating).run(signal));
   }
 

@@ -1,10 +1,12 @@
 /** Polls the state of each stream and warns when a stream approaches its size limit. */
 import { sleepUnlessAborted } from "../../core/async.ts";
+import type { Broker } from "../../core/broker_interface.ts";
 import type { ChangeStream, StreamState } from "../../core/change_stream_interface.ts";
 import type { Problems } from "../../core/problems.ts";
 import type { Runtime } from "../../core/runtime_interface.ts";
 
 const POLL_INTERVAL_MS = 60_000;
+const DEVICE_POLL_INTERVAL_MS = 600_000;
 const WARNING_FRACTION = 0.8;
 const NEARLY_FULL_REASON =
   "The stream will drop its oldest messages, and nodes that have not read them will need a resync. Check --retention-bytes and the free disk space.";
@@ -14,7 +16,7 @@ const NEARLY_FULL_REASON =
  * @param states Updated with the latest state of each stream.
  */
 export async function monitorStreamSizes(
-  streams: readonly ChangeStream[],
+  { streams, registry }: Pick<Broker, "streams" | "registry">,
   states: Map<ChangeStream, StreamState>,
   { clock, log }: Runtime,
   problems: Problems,
@@ -40,6 +42,6 @@ export async function monitorStreamSizes(
         log.debug("cannot read stream size", { stream: stream.name, error: String(error) });
       }
     }
-    await sleepUnlessAborted(clock, POLL_INTERVAL_MS, signal);
+    await sleepUnlessAborted(clock, registry.isDevice ? DEVICE_POLL_INTERVAL_MS : POLL_INTERVAL_MS, signal);
   }
 }

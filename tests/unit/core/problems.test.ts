@@ -10,7 +10,7 @@ import { listFaults } from "../../../src/state/faults.ts";
 import { formatStatus, type StatusReport } from "../../../src/state/status.ts";
 import { monitorStreamSizes } from "../../../src/replication/stream/size_monitor.ts";
 import { createProblems, createRecordingLog } from "../../harness/recording_log.ts";
-import { MemoryStream } from "../../harness/memory_stream.ts";
+import { memoryBroker, MemoryStream } from "../../harness/memory_stream.ts";
 
 const MINUTE_MS = 60_000;
 
@@ -267,7 +267,7 @@ test("warns each time a stream becomes nearly full, without stopping replication
   };
   const runtime = { ...systemRuntime(log), clock: { now: () => 0, sleep } };
   const states = new Map();
-  await monitorStreamSizes([stream], states, runtime, problems, stop.signal);
+  await monitorStreamSizes(memoryBroker(stream), states, runtime, problems, stop.signal);
   assert.equal(states.get(stream).lastSequence, 7);
   assert.deepEqual(found, [undefined, false, false, undefined, false]);
   assert.deepEqual(log.entries.map(({ level, fields }) => [level, fields.bytes]), [["warn", 90], ["warn", 90]]);
