@@ -16,7 +16,7 @@ import { hasInternalTables, readMetadata, writeMetadata } from "../sqlite/catalo
 import { BATCH_PAUSE_MS, retryDatabase } from "../sqlite/driver/retry.ts";
 import { readConflictLimits, writeConflictLimits } from "../sqlite/metadata/conflict_limits.ts";
 import { configureJournal } from "../state/data_directory.ts";
-import { isDatabaseRolledBack, readStatusFile } from "../state/status.ts";
+import { readStatusFile } from "../state/status.ts";
 import { bytesToHex } from "../wire/bytes.ts";
 import type { Settings } from "./options.ts";
 import type { MergePolicy } from "../sqlite/metadata/merge_policy.ts";
@@ -126,15 +126,16 @@ export class DatabaseSession {
       await runtime.createCommitSync?.(place.dbPath).makeDurable();
     }
     const last = previous?.replication.status() ?? readStatusFile(place);
+    const { applier, appliedLogs, nodeId } = replication.engine;
     // A node that has rejoined a restored stream has a lower cursor, but at a later message.
-    const isLater =
-      replication.engine.applier.cursor(0).time > (previous?.replication.engine.applier.cursor(0).time ?? Infinity);
-    this.isOlderCopy = !isLater && await this.retry(() => isDatabaseRolledBack(last, db));
+    const isLater = applier.cursor(0).time > (previous?.replication.engine.applier.cursor(0).time ?? Infinity);
+    // The status file of a killed node lacks its latest cursors.
+    this.isOlderCopy = last?.id === nodeId && !isLater && appliedLogs.some((log, shard) => {
+      const cursor = applier.cursor(shard);
+      return (last.shards[shard]?.cursor ?? 0) > cursor.sequence || (previous === undefined && log.isAheadOf(cursor));
+    });
     if (this.isOlderCopy) problems.recordEvent("databaseRolledBack", { db: place.dbPath });
-    setResyncing(
-      place.folder,
-      replication.engine.applier.isPartiallyApplied && await this.retry(() => isResyncInProgress(db)),
-    );
+    setResyncing(place.folder, applier.isPartiallyApplied && await this.retry(() => isResyncInProgress(db)));
     await this.retry(() => replication.lease.open(this.isOlderCopy));
   }
 

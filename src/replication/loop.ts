@@ -4,6 +4,7 @@
  * long. Every part returns the milliseconds until it is due again, and the loop sleeps until then or until an event.
  */
 import type { Alarm } from "../core/async.ts";
+import { linkDemand } from "../runtime/link_demand.ts";
 import { ReplacedError, SERVING_INTERVAL_MS } from "./capture/commit_watcher.ts";
 import { RECHECK_MS } from "./commit_decision.ts";
 import type { Housekeeping, HousekeepingOptions } from "./housekeeping.ts";
@@ -30,6 +31,7 @@ export interface LoopParts extends HousekeepingOptions {
 export async function runLoop(parts: LoopParts, alarm: Alarm, signal: AbortSignal): Promise<void> {
   const { runtime: { clock }, commits, capture } = parts;
   const timer = new StepTimer(parts, alarm);
+  parts.reporter.answerRequests(signal);
   let workMs = 0;
   try {
     while (!signal.aborted) {
@@ -72,6 +74,7 @@ function replicate(parts: LoopParts, now: number): number {
   }
 
   const scanDelayMs = scan(parts, now);
+  if (!link.isConnected && commits.isWriting(now)) linkDemand.record();
   if (!migrations.allows("write") || lease.fence.isFenced || db.isSuspended) {
     housekeeping.reportSuccess(now);
     return Math.min(scanDelayMs, commits.isServingRequests(now) ? SERVING_INTERVAL_MS : Infinity);

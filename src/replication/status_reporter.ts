@@ -1,6 +1,8 @@
 /** Assembles the status of a running node and writes it to the status file. */
+import { join } from "node:path";
 import { msSince } from "../core/problems.ts";
-import { type NodeStatus, type ShardStatus, StatusFile } from "../state/status.ts";
+import { linkDemand } from "../runtime/link_demand.ts";
+import { type NodeStatus, type ShardStatus, STATUS_REQUEST_NAME, StatusFile } from "../state/status.ts";
 import type { ApplyScheduler, ApplySchedulerOptions } from "./apply_scheduler.ts";
 import type { StepErrorHandler } from "./step_errors.ts";
 
@@ -44,6 +46,16 @@ export class StatusReporter {
       this.options.problems.logLastingOutages(now);
       return this.status();
     });
+  }
+
+  answerRequests(signal: AbortSignal): void {
+    const { place, runtime: { clock, log, answerRequests } } = this.options;
+    const answer = () => {
+      linkDemand.record();
+      this.file.writeNow(clock.now(), this.status());
+    };
+    const onError = (error: unknown) => log.debug("cannot answer status requests", { error: String(error) });
+    answerRequests?.(join(place.folder, STATUS_REQUEST_NAME), answer, onError, signal);
   }
 
   /** Writes the last status of this run, regardless of the update interval. */

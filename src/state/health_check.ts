@@ -8,11 +8,11 @@ import { describeStartup } from "./startup.ts";
 
 /** Shorter faults are not reported, so that restarting Marmot, its broker or the machine does not raise an alert. */
 const GRACE_MS = 5_000;
-export const POLL_INTERVAL_MS = 250;
-/** How long a resolved problem may remain in the status file. */
+const POLL_INTERVAL_MS = 250;
+/** How long a node may take to notice a change, such as the end of a problem. */
 export const STATUS_LAG_MS = 1_000;
-/** A node whose status file is older than this is unresponsive. It normally writes the file several times as often. */
-const MAX_STATUS_AGE_MS = 60_000;
+/** A node that does not answer, and whose status file is older than this, is unresponsive. */
+export const MAX_STATUS_AGE_MS = 60_000;
 /** The errors that pass the check, because the node replicates and serves its site despite them. */
 const PASSING_ERRORS = ["backup_failing", "backup_stale", "missing_uploads", "broker_down", "verification_unanswered"];
 

@@ -4,12 +4,11 @@
  * other brokers or the application that migrates. They do not query the database, which that application may lock.
  */
 import { listOutageProblems, type Problem } from "../core/problems.ts";
-import type { Clock } from "../core/runtime_interface.ts";
 import { findDatabase, isRunning } from "./data_directory.ts";
 import { describeBacklog, readBacklogReport } from "./file_backlog.ts";
 import { findFullDisk } from "./full_disk.ts";
-import { describeSilence, formatProblem, POLL_INTERVAL_MS, STATUS_LAG_MS } from "./health_check.ts";
-import { type NodeStatus, readStatusAgeMs, readStatusFile } from "./status.ts";
+import { describeSilence, formatProblem, MAX_STATUS_AGE_MS } from "./health_check.ts";
+import { type NodeStatus, readStatusAgeMs, readStatusFile, requestStatus } from "./status.ts";
 import { describeStartup, readStartupStep } from "./startup.ts";
 
 export type Probe = "startup" | "readiness" | "liveness";
@@ -39,17 +38,12 @@ export function runProbe(probe: Probe, dbPath: string): string | undefined {
   return diskFull ?? silence ?? (problem && formatProblem(problem));
 }
 
-/** Like `runProbe`, but repeats a failing probe briefly, because the status file lags behind the node. */
-export async function confirmProbe(
-  probe: Probe,
-  dbPath: string,
-  { now, sleep }: Clock,
-  signal: AbortSignal,
-): Promise<string | undefined> {
-  for (const start = now();; await sleep(POLL_INTERVAL_MS, signal)) {
-    const reason = runProbe(probe, dbPath);
-    if (reason === undefined || now() - start >= STATUS_LAG_MS) return reason;
-  }
+/** Like `runProbe`, but asks the node unless a recent status passes. Probes are frequent, and each answer is a write. */
+export async function confirmProbe(probe: Probe, dbPath: string): Promise<string | undefined> {
+  const place = findDatabase(dbPath, false);
+  const isOld = readStatusFile(place) !== undefined && readStatusAgeMs(place) > MAX_STATUS_AGE_MS / 2;
+  if (isOld || runProbe(probe, dbPath) !== undefined) await requestStatus(place);
+  return runProbe(probe, dbPath);
 }
 
 function findLocalProblem({ problems = [] }: NodeStatus): Problem | undefined {

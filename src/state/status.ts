@@ -49,6 +49,7 @@ import { BACKUP_STOP_REASONS, type BackupStop, findBackupStop, readBackupFile } 
 import { readRedundancy, type Redundancy } from "./redundancy_file.ts";
 import { listCopies, listSetAside } from "./set_aside.ts";
 import { readStartupStep } from "./startup.ts";
+import { sendRequest } from "../runtime/request_file.ts";
 import { type ContestedColumn, readContestedColumns } from "../sqlite/metadata/contested_columns.ts";
 import { includeDebts } from "../sqlite/changelog/sum_debts.ts";
 
@@ -57,7 +58,7 @@ export interface ShardStatus {
   readonly stream: string;
   /** The last applied stream sequence. */
   readonly cursor: number;
-  /** The last stream sequence known to this node, which queries the stream every minute. */
+  /** The last stream sequence known to this node, which queries the stream periodically. */
   readonly end: number;
   readonly publisher: string;
   /** The reason the shard has stopped, or null if it has not. */
@@ -185,7 +186,7 @@ export interface StatusReport extends Omit<NodeStatus, "id" | "pid" | "onlyReade
    * stream sequence yet.
    */
   readonly position?: string | null;
-  /** The time since the running node last wrote its status file, which it does at least every 20 seconds. */
+  /** The time since the running node last wrote its status file, which it does whenever a command asks. */
   readonly silentMs?: number;
   /** Present if a proxy has used the node since its last start. */
   readonly proxy?: ProxyStatus | undefined;
@@ -215,6 +216,8 @@ const LARGE_ID_THRESHOLD = 2 ** 30;
 /** Cached counts for the databases that this process replicates, by path. */
 const countsByPath = new Map<string, { pending: PendingCounts; conflicts: ConflictScanCache<ConflictCounts> }>();
 
+export const STATUS_REQUEST_NAME = "status.request";
+
 export function statusFilePath({ folder }: NodePlace): string {
   return join(folder, "status.json");
 }
@@ -222,14 +225,14 @@ export function statusFilePath({ folder }: NodePlace): string {
 /** Minimum interval between writes of status.json. */
 const MIN_WRITE_INTERVAL_MS = 500;
 
-/** Maximum interval between writes of status.json. Rewriting an unchanged status shows that the node is alive. */
-const HEARTBEAT_INTERVAL_MS = 20_000;
+/** These fields change with every write of the application, so they reach the disk only at this interval. */
+const COUNTERS = new Set(["cursor", "end", "postponed", "behindSeconds", "bytes", "rows", "locks", "commitWait"]);
+const COUNTER_INTERVAL_MS = 28_000;
 
 /** Writes a running node's status to status.json. */
 export class StatusFile {
   private nextWriteAt = 0;
-  private text = "";
-  private writtenAt = -Infinity;
+  private written = { text: "", state: "", at: -Infinity };
   private readonly writeFailure: Condition;
 
   constructor(private readonly place: NodePlace, problems: Problems) {
@@ -237,18 +240,23 @@ export class StatusFile {
     this.writeFailure = problems.condition({ subject: "node", message, level: "warn", warnsOnly: true });
   }
 
-  /**
-   * Writes the status if it has changed or a heartbeat is due. A failed write is retried by a later call and does not
-   * throw, because a full disk must not stop the node's other work.
-   */
-  write(now: number, status: () => NodeStatus): void {
+  /** Writes the status if it has changed. */
+  write(now: number, getStatus: () => NodeStatus): void {
     if (now < this.nextWriteAt) return;
-    const text = `${JSON.stringify(status())}\n`;
-    if (text === this.text && now < this.writtenAt + HEARTBEAT_INTERVAL_MS) return;
+    const status = getStatus();
+    // Those who wait for a migration judge by the file's age whether the node hangs.
+    if (JSON.stringify(status) === this.written.text && !status.migration && !status.lockedByCommand) return;
     this.nextWriteAt = now + MIN_WRITE_INTERVAL_MS;
+    const isDue = now >= this.written.at + COUNTER_INTERVAL_MS || serializeState(status) !== this.written.state;
+    if (isDue) this.writeNow(now, status);
+  }
+
+  /** A failure does not throw, because a full disk must not stop the node's other work. A later `write` retries. */
+  writeNow(now: number, status: NodeStatus): void {
+    const text = JSON.stringify(status);
     try {
-      writeFileAtomic(statusFilePath(this.place), text, { sync: false });
-      [this.text, this.writtenAt] = [text, now];
+      writeFileAtomic(statusFilePath(this.place), `${text}\n`, { sync: false });
+      this.written = { text, state: serializeState(status), at: now };
       this.writeFailure.clear();
     } catch (error) {
       this.writeFailure.raise(String(error));
@@ -262,20 +270,27 @@ export class StatusFile {
   }
 }
 
+function serializeState(status: NodeStatus): string {
+  const state = [status, status.migration?.bytes, Boolean(status.lease?.writesOutside)];
+  return JSON.stringify(state, (key, value) => COUNTERS.has(key) || key === "writesOutside" ? undefined : value);
+}
+
 /**
- * Reads the status of a database from the database itself and from the node's status file.
+ * Reads the status of a database from the database itself, and asks the running node for the rest.
  * @param busyTimeoutMs How long to wait for another process's lock. The thread is blocked during the wait.
  * @throws MarmotError if the database is missing, unreadable or locked.
  */
-export function readStatus(dbPath: string, busyTimeoutMs: number = BUSY_TIMEOUT_MS): Promise<StatusReport> {
-  return Promise.resolve(buildReport(dbPath, busyTimeoutMs, countByScanning, () => {})[0]);
+export async function readStatus(dbPath: string, busyTimeoutMs: number = BUSY_TIMEOUT_MS): Promise<StatusReport> {
+  const mayAsk = await requestStatus(findDatabase(dbPath, false));
+  const [report] = buildReport(dbPath, busyTimeoutMs, countByScanning, () => {});
+  return mayAsk ? report : { ...report, silentMs: 0 };
 }
 
 /**
  * Like `readStatus`, but for frequent calls from the node's own process. It caches the counts.
  * @param current The node's current in-memory status.
  * @param readExtra Reads additional data from a replicated database on the same connection, because each new connection
- * must parse the whole schema. It receives the shards from the status file.
+ * must parse the whole schema.
  */
 export function readStatusInProcess<T>(
   dbPath: string,
@@ -310,7 +325,8 @@ function buildReport<T>(
 ): [StatusReport, T | undefined] {
   const place = findDatabase(dbPath, false);
   const running = isRunning(place);
-  const last = readStatusFile(place);
+  const written = readStatusFile(place);
+  const last = written && current && !written.ended ? { ...written, commitWait: undefined, ...current } : written;
   const proxy = readProxyReport(place);
   const files = readBacklogReport(place.dbPath)?.files;
   const [stored, extra] = readStoredStatus(place, busyTimeoutMs, count, (db) => readExtra(db, last?.shards ?? []));
@@ -361,7 +377,7 @@ function buildReport<T>(
     ...isCurrent && last.lease !== undefined && { lease: last.lease },
     ...isCurrent && last.migration !== undefined && { migration: last.migration },
     ...isCurrent && last.commitWait !== undefined && { commitWait: last.commitWait },
-    silentMs: isCurrent && last.problems !== undefined ? readStatusAgeMs(place) : 0,
+    silentMs: isCurrent && last.problems !== undefined && current === undefined ? readStatusAgeMs(place) : 0,
   }, extra];
 }
 
@@ -377,11 +393,9 @@ export function readStatusAgeMs(place: NodePlace): number {
   return Math.round(msSince(statSync(statusFilePath(place)).mtime));
 }
 
-/** Returns true if a cursor in the database is behind the last status, which means the file is an older copy. */
-export function isDatabaseRolledBack(last: NodeStatus | undefined, db: Database): boolean {
-  if (last === undefined || last.id !== readMetadata(db, "id")) return false;
-  const cursors = readCursors(db);
-  return last.shards.some(({ cursor }, shard) => cursor > (cursors[shard] ?? 0));
+/** Asks the running node to write its status file, and waits briefly. Returns false if the caller may not ask. */
+export function requestStatus(place: NodePlace): Promise<boolean> {
+  return sendRequest(join(place.folder, STATUS_REQUEST_NAME), () => isRunning(place) && !readStatusFile(place)?.ended);
 }
 
 /** Returns the sequence up to which the tables have all changes. The cursor can lag behind the node's own messages. */

@@ -1,6 +1,6 @@
 /** Tests that replication continues when status files in the data directory cannot be written. */
 import assert from "node:assert/strict";
-import { mkdir, readFile, rm } from "node:fs/promises";
+import { mkdir, readFile, rm, writeFile } from "node:fs/promises";
 import { DatabaseSync } from "node:sqlite";
 import { test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
@@ -40,6 +40,7 @@ test("keeps replicating while its status files are unwritable and updates the st
   db.exec("INSERT INTO t VALUES (1, 'x')");
   const pending = db.prepare("SELECT count(*) AS entries FROM __marmot__t_change_log WHERE op > 0");
   await until("the row is published", () => Promise.resolve(pending.get()?.entries === 0));
+  await writeFile(getDataPath("status.request"), "\0");
   await marmot.waitFor("cannot write the status file; will retry");
   assert.match(marmot.output, /cannot save the join information for `marmot join-command`/);
   assert.doesNotMatch(marmot.output, /replication step failed/);

@@ -341,7 +341,7 @@ const UNSYNCED_WRITERS: Record<string, string[]> = {
   "src/parts/backup/restore/block_restore.ts": ["link"],
   // A node starts even if these files are missing or incomplete.
   "src/broker/server/bundled_binary.ts": ["mkdir", "open"],
-  "src/channel/socket.ts": ["open"],
+  "src/runtime/request_file.ts": ["open"],
   "src/cli/commands/diagnose.ts": ["writeFile"],
   "src/replication/migration/packed_image.ts": ["open"],
   "src/state/applied_log.ts": ["open", "rename"],

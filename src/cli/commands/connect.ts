@@ -23,7 +23,7 @@ import { readConfig } from "../../app/resolve_config.ts";
 import { readNodeSecret } from "../../app/saved_settings.ts";
 import type { CommandContext } from "./context.ts";
 import { waitForStartup } from "../../state/startup.ts";
-import { readStatusFile } from "../../state/status.ts";
+import { readStatusFile, requestStatus } from "../../state/status.ts";
 import { disconnectOnExit } from "../../nats/disposal.ts";
 
 /** A logger that discards all messages. */
@@ -89,8 +89,11 @@ function explainUnreachableBroker(error: BrokerUnreachableError, dbPath: string)
 
 /** Loads the connection settings that the node saved in its data directory, for an embedded or remote broker. */
 async function loadSavedConnection(dbPath: string): Promise<EffectiveConfig | undefined> {
-  const { folder } = findDatabase(dbPath, false);
+  const place = findDatabase(dbPath, false);
+  const { folder } = place;
   const member = readMemberFile(folder);
+  // A device that has lost its link tests it now, so that it can take part in the command.
+  if (readStatusFile(place)?.mayBeOffline !== undefined) await requestStatus(place);
   const flags = member === undefined
     ? readJoinInfo(dbPath)?.flags
     : buildMemberFlags(folder, { ...member, addresses: await omitOwnGateway(folder, [...member.addresses]) });

@@ -7,14 +7,13 @@ import type { Report } from "./output.ts";
 
 /** Reports the result of a container probe or, without one, whether the node is replicating. */
 export async function checkStatus({ dbPath, runtime: { clock } }: CommandContext, probe?: Probe): Promise<Report> {
-  const { signal } = new AbortController();
   if (probe !== undefined) {
-    const reason = await confirmProbe(probe, dbPath, clock, signal);
+    const reason = await confirmProbe(probe, dbPath);
     const passed = reason === undefined;
     const exitCode = passed ? EXIT.ok : EXIT.failure;
     return { text: reason ?? `The ${probe} probe passed.`, json: { probe, passed, reason }, exitCode };
   }
-  const { report, failure } = await checkHealth(dbPath, clock, signal);
+  const { report, failure } = await checkHealth(dbPath, clock, new AbortController().signal);
   const alone = report.alone ? " It is alone: its cluster has 1 node." : "";
   if (failure === undefined) return { text: `${report.db} is replicating.${alone}`, json: report };
   return { text: failure, json: report, jsonWarning: `marmot: ${failure}`, exitCode: EXIT.failure };

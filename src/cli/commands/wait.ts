@@ -5,6 +5,7 @@ import { FileCommitSync } from "../../runtime/commit_sync.ts";
 import { findDatabase, isRunning } from "../../state/data_directory.ts";
 import { waitFailedError } from "../../state/position.ts";
 import { waitForSite } from "../../state/site_position.ts";
+import { requestStatus } from "../../state/status.ts";
 import { describeLaggingNodes } from "../../cluster/node_directory.ts";
 import { withBroker } from "./connect.ts";
 import { type CommandContext, withDatabasePath } from "./context.ts";
@@ -38,6 +39,8 @@ export async function wait(context: CommandContext, { position, nodes, timeout }
   if (timeoutMs === undefined) {
     throw invalidOptionError(`--timeout ${timeout}`, "expected a duration such as 30s or 5m");
   }
+  // The request makes a quiet device test its link.
+  await requestStatus(findDatabase(dbPath, false));
   const deadline = clock.now() + timeoutMs;
   const { text, parts } = await waitForSite(dbPath, position, { clock, log, timeoutMs, signal });
   for (const part of parts) await new FileCommitSync(findDatabase(part.dbPath, false).dbPath).makeDurable();

@@ -18,7 +18,7 @@ import { openAuxiliaryBroker } from "../../cluster/site_databases.ts";
 import { mayCopyMigrations } from "../../sqlite/metadata/pending_migration.ts";
 import { findDatabase } from "../../state/data_directory.ts";
 import { listStartedAuxiliaries } from "../../state/site_file.ts";
-import { getReachedSequence, readStatusFile } from "../../state/status.ts";
+import { getReachedSequence, readStatusFile, requestStatus } from "../../state/status.ts";
 import { bytesToHex } from "../../wire/bytes.ts";
 import type { Replicator } from "./standby.ts";
 
@@ -174,11 +174,12 @@ async function waitForDatabase(
   const queryCluster = () => Promise.all([readClusterSchema(registry), ...streams.map((stream) => stream.state())]);
   const [{ mode, agreed }, ...streamStates] = await retryBroker(queryCluster, clock, signal, BROKER_TIMEOUT_MS);
   using db = openDatabase(node.dbPath, { readOnly: true, busyTimeoutMs: POLL_INTERVAL_MS });
-  const isBehind = () => {
+  const isBehind = async () => {
+    await requestStatus(findDatabase(node.dbPath, false));
     const reached = node.status().shards.map(getReachedSequence);
     if (streamStates.some(({ lastSequence }, shard) => (reached[shard] ?? 0) < lastSequence)) return true;
     const { version, differs } = reportSchema(db);
     return mode === "replicated" && (version < agreed.version || differs.length > 0);
   };
-  await pollUntil(() => !isBehind(), POLL_INTERVAL_MS, clock, signal);
+  await pollUntil(async () => !await isBehind(), POLL_INTERVAL_MS, clock, signal);
 }

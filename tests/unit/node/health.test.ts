@@ -100,11 +100,24 @@ test("reports that Marmot is not running after allowing time for a restart", () 
     assert.deepEqual(await check(), [`Marmot is not running on ${path}`, 5_000]);
   }));
 
-test("reports a node as unresponsive when it has not updated its status for a minute", () =>
-  withNode(async ({ folder, check }) => {
+test("reports a node as unresponsive when it does not answer and has not updated its status for a minute", () =>
+  withNode(async ({ folder, path, node, check }) => {
     await until(async () => (await check())[1] === 0);
+    const [file, request] = [folder.file("my.db-marmot", "status.json"), folder.file("my.db-marmot", "status.request")];
     const old = Date.now() / 1_000 - 90;
-    utimesSync(folder.file("my.db-marmot", "status.json"), old, old);
+    utimesSync(file, old, old);
+    assert.deepEqual(await check(), [undefined, 0]);
+    utimesSync(file, old, old);
+    assert.equal(await confirmProbe("liveness", path), undefined);
+
+    const status = readFileSync(file);
+    await node.stop();
+    using stack = new DisposableStack();
+    stack.adopt(tryLockNode(findDatabase(path, false))!, (lock) => lock.release());
+    writeFileSync(file, status);
+    writeFileSync(request, "\0");
+    const silentSince = Date.now() / 1_000 - 90;
+    for (const one of [file, request]) utimesSync(one, silentSince, silentSince);
     assert.match((await check())[0] ?? "", /^Marmot is unresponsive: it has not updated its status for 9\d s$/);
   }));
 
@@ -140,22 +153,13 @@ test("the probes pass during a broker outage and while the database is locked, a
     assert.deepEqual(listFailingProbes(path), ["startup", "readiness", "liveness"]);
   }));
 
-test("a probe waits briefly for a status file that lags behind the node", () =>
-  withNode(async ({ folder, path, node }) => {
-    await node.stop();
+test("a probe asks the node if the status file lags behind it", () =>
+  withNode(async ({ folder, path }) => {
+    await until(async () => (await readStatus(path)).connected);
     const file = folder.file("my.db-marmot", "status.json");
-    const status = { ...JSON.parse(readFileSync(file, "utf8")), ended: false, problems: [] };
-    const writeStatus = (connected: boolean) => writeFileSync(file, JSON.stringify({ ...status, connected }));
-    const probe = (whileSleeping: () => void) => {
-      let time = 0;
-      const sleep = (ms: number) => Promise.resolve(void (time += ms, whileSleeping()));
-      return confirmProbe("startup", path, { now: () => time, sleep }, NEVER_ABORTED);
-    };
-    const lock = tryLockNode(findDatabase(path, false))!;
-    writeStatus(false);
-    assert.equal(await probe(() => {}), "Marmot is connecting to its broker");
-    assert.equal(await probe(() => writeStatus(true)), undefined);
-    lock.release();
+    writeFileSync(file, JSON.stringify({ ...JSON.parse(readFileSync(file, "utf8")), connected: false, problems: [] }));
+    assert.equal(runProbe("startup", path), "Marmot is connecting to its broker");
+    assert.equal(await confirmProbe("startup", path), undefined);
   }));
 
 test("a starting node does not report the connection of its killed predecessor", () =>
