@@ -34,8 +34,20 @@ groups:
           summary: "{{ $labels.instance }} is connected, but its backlog does not advance"
           description: "The link may drop out too often to carry one message, or the database may be locked."
 
+      # Covers the nodes that are not scraped. The last faults of an offline device still count.
+      - alert: MarmotNodeFault
+        expr: >-
+          max by (node, code) (marmot_node_fault{severity="error"})
+          and on (node) (marmot_node_up == 1 or marmot_node_may_be_offline == 1)
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.node }} reports {{ $labels.code }}"
+          description: "`marmot nodes` shows the cause and the remedy on any node."
+
+      # A node with --broker never may be offline for half of the retention.
       - alert: MarmotNodeAway
-        expr: max by (node) (marmot_node_up) == 0
+        expr: max by (node) (marmot_node_up) == 0 unless on (node) marmot_node_may_be_offline == 1
         for: 30m
         labels: { severity: warning }
         annotations:
@@ -69,7 +81,7 @@ groups:
       - alert: MarmotStreamOverruns
         expr: >-
           max(marmot_stream_bytes / marmot_stream_limit_bytes) > 0.9
-          and max(marmot_node_behind_seconds) > 1800
+          and max(marmot_node_behind_seconds unless marmot_node_may_be_offline > marmot_node_up) > 1800
         for: 5m
         labels: { severity: warning }
         annotations:

@@ -1,7 +1,7 @@
 /** Lists the nodes of a cluster with their state and replication lag. */
 import type { Broker, Registry } from "../core/broker_interface.ts";
 import type { ChangeStream, MessageIdentity, StreamState } from "../core/change_stream_interface.ts";
-import { formatCount, SHORT_ID_LENGTH } from "../core/format.ts";
+import { formatCount, formatTime, SHORT_ID_LENGTH } from "../core/format.ts";
 import { msSince } from "../core/problems.ts";
 import { jsonKey, supportsWatch } from "../core/registry_client.ts";
 import type { Runtime } from "../core/runtime_interface.ts";
@@ -10,20 +10,16 @@ import type { NodeReport } from "./node_report.ts";
 import {
   collectReports,
   deleteReport,
+  DEVICE_REPORT_INTERVAL_MS,
   NODES_KEY,
-  readLatestReport,
-  RESPONSE_TIMEOUT_MS,
+  SERVERS_POLL_PREFIX,
   WAITING_POLL_PREFIX,
 } from "./status_poll.ts";
 import { runTask, type TaskContext } from "../core/task_runner.ts";
+import type { Fault } from "../state/faults.ts";
 import { setAlone } from "../state/alone_marker.ts";
 
 const POLL_RESULT_KEY = jsonKey<PollResult>("poll.result", { call: "", nodes: [] });
-/** The result of a poll whose ID has this prefix is stored in the registry for other nodes to reuse. */
-const SHARED_POLL_PREFIX = "told-";
-/** How long to wait for the result of a shared poll that another node started. */
-const RESULT_TIMEOUT_MS = RESPONSE_TIMEOUT_MS + 1_000;
-const RESULT_CHECK_INTERVAL_MS = 100;
 /** `listNodesCached` reuses a shared result up to this age. */
 const MAX_RESULT_AGE_MS = 10_000;
 
@@ -31,6 +27,8 @@ const MAX_RESULT_AGE_MS = 10_000;
 export interface ListedNode extends Omit<NodeReport, "call" | "reached" | "durable"> {
   /** "silent" means that the node did not respond: it has crashed or cannot reach the broker. */
   readonly state: "runs" | "stopped" | "silent";
+  /** For a device, true until half of the retention has passed since its last contact. */
+  readonly mayBeOffline?: boolean;
   /** The number of stream messages that the node has not applied, and the age of the oldest. */
   readonly behind: { readonly messages: number; readonly seconds: number };
 }
@@ -65,49 +63,54 @@ async function pollNodes(
     collectReports(registry, call, clock, signal),
     Promise.all(streams.map((stream) => stream.state())),
   ]);
+  const { time: now = Date.now(), maxAgeMs = Infinity } = states[0] ?? {};
   const lag = new LagCalculator(streams, states);
   const byName = nodes.toSorted((a, b) => a.name < b.name ? -1 : 1);
   const listed = await Promise.all(
-    byName.map(async ({ call: respondedTo, reached, durable: _, ...node }): Promise<ListedNode> => ({
-      ...node,
-      state: respondedTo === call ? "runs" : respondedTo === null ? "stopped" : "silent",
-      behind: await lag.computeLag(reached ?? node.cursors),
-    })),
+    byName.map(async ({ call: respondedTo, reached, durable: _, ...node }): Promise<ListedNode> => {
+      const contact = respondedTo === call ? now : Date.parse(node.lastContact ?? "");
+      // A device that was not asked runs while it renews both its report and its claim.
+      const isReporting = call.startsWith(SERVERS_POLL_PREFIX) && node.device &&
+        now - contact < 2 * DEVICE_REPORT_INTERVAL_MS && await registry.isLeased?.(node.id);
+      return {
+        ...node,
+        state: respondedTo === null ? "stopped" : respondedTo === call || isReporting ? "runs" : "silent",
+        ...respondedTo === call && { lastContact: formatTime(now) },
+        ...node.device && { mayBeOffline: now - contact < maxAgeMs / 2 },
+        faults: node.faults ?? listOlderFaults(node),
+        behind: await lag.computeLag(reached ?? node.cursors, isReporting ? contact : undefined),
+      };
+    }),
   );
   return { call, nodes: listed };
 }
 
+/** Reports up to version 0.11 have no list of faults, but a field for each of three. */
+function listOlderFaults({ siteFailure, stops, backup }: Omit<NodeReport, "call">): Fault[] {
+  const causes = { site_failing: siteFailure, replication_blocked: stops.join("; "), backup_failing: backup?.failure };
+  return Object.entries(causes).flatMap(([code, cause]) =>
+    cause ? { code: code as Fault["code"], severity: "error", cause, remedy: "Run `marmot status` on that node." } : []
+  );
+}
+
 /**
  * Like `listNodes`, but reuses the result of a recent poll by any node. Frequent callers should use this function,
- * because each poll causes work on every node.
- * @param ownId the calling node. A result's age is taken from this node's report, because other clocks may differ.
+ * because each poll causes work on every node. Unless the caller is a device, the devices are not asked. A result's age
+ * is taken from the caller's report, because other clocks may differ.
  */
 export async function listNodesCached(
   broker: Pick<Broker, "registry" | "streams">,
-  ownId: string,
+  { id, mayBeOffline }: Pick<ListedNode, "id" | "mayBeOffline">,
   runtime: Pick<Runtime, "clock" | "random">,
   signal: AbortSignal,
 ): Promise<readonly ListedNode[]> {
-  const { clock } = runtime;
-  const { registry } = broker;
-  const isRecent = ({ time }: NodeReport | ListedNode, ms: number) => Math.abs(msSince(time)) < ms;
-  for (
-    const deadline = clock.now() + RESULT_TIMEOUT_MS;
-    clock.now() < deadline;
-    await clock.sleep(RESULT_CHECK_INTERVAL_MS, signal)
-  ) {
-    const last = await POLL_RESULT_KEY.get(registry);
-    const ownEntry = last.nodes.find(({ id }) => id === ownId);
-    // This node is running, so a result that says otherwise is outdated.
-    if (ownEntry?.state === "runs" && isRecent(ownEntry, MAX_RESULT_AGE_MS)) return last.nodes;
-    const ownReport = await readLatestReport(registry, ownId);
-    // Another node may have just started a shared poll. If so, wait for its result.
-    const isPollInProgress = ownReport?.call?.startsWith(SHARED_POLL_PREFIX) && ownReport.call !== last.call &&
-      isRecent(ownReport, RESULT_TIMEOUT_MS);
-    if (!isPollInProgress) break;
-  }
-  const result = await pollNodes(broker, SHARED_POLL_PREFIX + newPollId(runtime), runtime, signal);
-  await POLL_RESULT_KEY.set(registry, result);
+  const last = await POLL_RESULT_KEY.get(broker.registry);
+  const own = last.nodes.find((node) => node.id === id);
+  // This node is running, so a result that says otherwise is outdated. An older version's result has no last contacts.
+  if (own?.state === "runs" && own.lastContact && Math.abs(msSince(own.time)) < MAX_RESULT_AGE_MS) return last.nodes;
+  const prefix = mayBeOffline === undefined ? SERVERS_POLL_PREFIX : "";
+  const result = await pollNodes(broker, prefix + newPollId(runtime), runtime, signal);
+  await POLL_RESULT_KEY.set(broker.registry, result);
   return result.nodes;
 }
 
@@ -117,9 +120,10 @@ class LagCalculator {
 
   constructor(private readonly streams: readonly ChangeStream[], private readonly states: readonly StreamState[]) {}
 
-  async computeLag(cursors: readonly number[]): Promise<ListedNode["behind"]> {
+  /** @param asOf the broker's time of an earlier report, whose cursors say nothing about later messages */
+  async computeLag(cursors: readonly number[], asOf?: number): Promise<ListedNode["behind"]> {
     const shards = await Promise.all(
-      this.states.map((state, shard) => this.computeShardLag(shard, state, cursors[shard] ?? 0)),
+      this.states.map((_, shard) => this.computeShardLag(shard, cursors[shard] ?? 0, asOf)),
     );
     return {
       messages: shards.reduce((sum, { messages }) => sum + messages, 0),
@@ -127,15 +131,16 @@ class LagCalculator {
     };
   }
 
-  private async computeShardLag(shard: number, { firstSequence, lastSequence }: StreamState, cursor: number) {
+  private async computeShardLag(shard: number, cursor: number, asOf: number | undefined) {
+    const { firstSequence, lastSequence } = this.states[shard]!;
     if (cursor >= lastSequence) return { messages: 0, seconds: 0 };
     const sequence = Math.max(cursor + 1, firstSequence);
     const cacheKey = `${shard} ${sequence}`;
     const nextMessage = this.nextMessages.get(cacheKey) ?? this.streams[shard]!.identity(sequence);
     this.nextMessages.set(cacheKey, nextMessage);
     // The broker's clock may be ahead of the local clock.
-    const ms = Math.max(0, Date.now() - ((await nextMessage)?.time ?? Infinity));
-    return { messages: lastSequence - cursor, seconds: Math.round(ms / 1_000) };
+    const ms = Math.max(0, (asOf ?? Date.now()) - ((await nextMessage)?.time ?? Infinity));
+    return { messages: asOf !== undefined && ms === 0 ? 0 : lastSequence - cursor, seconds: Math.round(ms / 1_000) };
   }
 }
 

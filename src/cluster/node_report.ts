@@ -79,11 +79,15 @@ export interface NodeReport {
   readonly server?: string | undefined;
   /** See `SiteLayout`. */
   readonly forgetAfterMs?: number | undefined;
+  /** Present with --broker never. Older versions omit it. */
+  readonly device?: true | undefined;
   readonly version: string;
   /** The cluster-wide features that the node's version supports. Older versions omit it. */
   readonly features?: readonly string[] | undefined;
   /** The time of the report by the node's clock, in ISO 8601 format. */
   readonly time: string;
+  /** The same by the broker's clock. The node that reads the report adds it. */
+  readonly lastContact?: string | undefined;
   /** The ID of the last poll that the node responded to, or null if the node has stopped. */
   readonly call: string | null;
   /** The last applied sequence of each shard. */
@@ -130,8 +134,8 @@ export interface ReportSource {
 
 /** Returns true if two reports agree in everything that does not change while a node runs. */
 export function hasSameIdentity(one: NodeReport, other: NodeReport): boolean {
-  const identify = ({ id, key, name, server, version, features, forgetAfterMs, backup }: NodeReport) =>
-    JSON.stringify([id, key, name, server, version, features, forgetAfterMs, backup !== undefined]);
+  const identify = ({ id, key, name, server, version, features, forgetAfterMs, device, backup }: NodeReport) =>
+    JSON.stringify([id, key, name, server, version, features, forgetAfterMs, device, backup !== undefined]);
   return identify(one) === identify(other);
 }
 
@@ -170,6 +174,7 @@ export function buildReport(
     ...site?.named && { mainNode: readStatusFile({ ...place, folder: `${site.main}-marmot` })?.id },
     server: server?.(),
     ...site?.forgetAfterMs !== undefined && { forgetAfterMs: site.forgetAfterMs },
+    ...current.mayBeOffline !== undefined && { device: true },
     version: VERSION,
     features: FEATURES,
     time: new Date().toISOString(),

@@ -11,12 +11,15 @@ import type { Registry } from "../core/broker_interface.ts";
 import { jsonKey, RegistryKey, supportsKeys, supportsWatch, textKey } from "../core/registry_client.ts";
 import type { Clock, Runtime } from "../core/runtime_interface.ts";
 import { runTask } from "../core/task_runner.ts";
-import { buildReport, hasSameIdentity, type NodeReport, type ReportSource } from "./node_report.ts";
+import { listFaults } from "../state/faults.ts";
+import { buildReport, hasSameIdentity, type NodeReport, type ReportSource, selectReported } from "./node_report.ts";
 
 export const NODES_KEY = jsonKey<readonly NodeReport[]>("nodes", []);
 const ROLL_CALL_KEY = textKey("roll-call");
 /** Holds a poll ID and, after a space, a digest of the node IDs in the directory. */
 const REQUEST_KEY_NAME = "poll.request";
+/** The same for a poll that spares the devices. They do not subscribe to it. */
+const SERVERS_KEY_NAME = "poll.servers";
 const REPORT_KEY_PREFIX = "report.";
 /** The feature of the nodes that respond to direct polls. */
 const DIRECT_POLL_FEATURE = "direct-poll";
@@ -30,6 +33,10 @@ const SYNC_TIMEOUT_MS = 500;
 const DIGEST_DIGITS = 16;
 
 export const WAITING_POLL_PREFIX = "wait-";
+export const SERVERS_POLL_PREFIX = "servers-";
+/** Monitoring spares the links of the devices, so they report unasked: this often, and when their faults change. */
+export const DEVICE_REPORT_INTERVAL_MS = 300_000;
+const FAULT_CHECK_INTERVAL_MS = 10_000;
 
 interface RespondingNode extends ReportSource {
   readonly runtime: Runtime;
@@ -96,8 +103,14 @@ export async function respondToStatusPolls(registry: Registry, node: RespondingN
   }, node);
   if (!supportsDirectPolls(registry)) return await registering;
   let pollId = "";
-  const watch = (wake: () => void) =>
-    registry.onWrite(REQUEST_KEY_NAME, (request) => {
+  let sent = "";
+  /** A device reports whenever this changes. A failed report is not repeated, because a reconnection sends one. */
+  const summarize = (status = node.status()) => {
+    const codes = selectReported(listFaults(node.place, status), status).map(({ code }) => code);
+    return `${Math.floor(node.runtime.clock.now() / DEVICE_REPORT_INTERVAL_MS)} ${codes}`;
+  };
+  const watch = (key: string) => (wake: () => void) =>
+    registry.onWrite(key, (request) => {
       if (request !== undefined) {
         const [id = "", digest = ""] = request.split(" ");
         pollId = id;
@@ -111,12 +124,17 @@ export async function respondToStatusPolls(registry: Registry, node: RespondingN
     const durable = await syncCursors(node, SYNC_TIMEOUT_MS);
     if (node.signal.aborted) return;
     const report = { ...createReport(registry, node, pollId), durable };
+    if (report.device) sent = summarize();
     entry.checkIdentity(report);
     // A power failure must not take back the cursors on which the command relies.
     if (isAwaited) await makeCursorsDurable(node);
     await registry.put(getReportKey(report.id).name, JSON.stringify(report));
   };
-  await Promise.all([registering, runTask({ name: "respond to a status poll", wakeOn: [watch], run }, node)]);
+  const isDevice = node.status().mayBeOffline !== undefined;
+  const wakeOn = [REQUEST_KEY_NAME, ...isDevice ? [] : [SERVERS_KEY_NAME]].map(watch);
+  const renewal = { name: "renew the report", intervalMs: FAULT_CHECK_INTERVAL_MS, startsAsleep: true };
+  const renewing = isDevice && runTask({ ...renewal, run: () => summarize() === sent ? undefined : run() }, node);
+  await Promise.all([registering, renewing, runTask({ name: "respond to a status poll", wakeOn, run }, node)]);
 }
 
 /** Maintains a node's entry in the directory, which is read only when the entry may be missing or outdated. */
@@ -241,6 +259,7 @@ class Poll {
   private readonly reports: Map<string, NodeReport>;
   private readonly responded = new Set<string>();
   private readonly alarm = new Alarm();
+  private readonly sparesDevices: boolean;
   private lastProgressAt = 0;
 
   constructor(
@@ -250,6 +269,9 @@ class Poll {
     private readonly clock: Clock,
   ) {
     this.reports = new Map(directory.map((node) => [node.id, node]));
+    // Older versions, whose reports have no faults, hear only the polls of all nodes.
+    this.sparesDevices = id.startsWith(SERVERS_POLL_PREFIX) &&
+      directory.every((node) => node.faults || node.call === null);
   }
 
   private isDirect({ features }: NodeReport): boolean {
@@ -257,7 +279,8 @@ class Poll {
   }
 
   private listAwaited(): NodeReport[] {
-    return [...this.reports.values()].filter(({ id, call }) => call !== null && !this.responded.has(id));
+    return [...this.reports.values()].filter(({ id, call }) => call !== null && !this.responded.has(id))
+      .filter((node) => !(this.sparesDevices && node.device && this.isDirect(node)));
   }
 
   private get needsRollCall(): boolean {
@@ -269,7 +292,7 @@ class Poll {
     if (!supportsDirectPolls(registry)) await ROLL_CALL_KEY.set(registry, id);
     else {
       await Promise.all([
-        registry.put(REQUEST_KEY_NAME, `${id} ${digestIds(this.directory)}`),
+        registry.put(this.sparesDevices ? SERVERS_KEY_NAME : REQUEST_KEY_NAME, `${id} ${digestIds(this.directory)}`),
         this.needsRollCall && ROLL_CALL_KEY.set(registry, id + ACCOMPANYING_SUFFIX),
       ]);
     }
@@ -313,12 +336,14 @@ class Poll {
 
   /** Returns all reports. For a node that did not respond, the directory may not have the latest one. */
   async finish(): Promise<NodeReport[]> {
-    await Promise.all(
-      this.listAwaited().filter((node) => this.isDirect(node)).map(async ({ id, time }) => {
-        const latest = await getReportKey(id).get(this.registry);
-        if (latest !== undefined && latest.time >= time) this.reports.set(id, latest);
-      }),
-    );
-    return [...this.reports.values()];
+    return await Promise.all([...this.reports.values()].map(async (entry) => {
+      if (!this.isDirect(entry) || entry.call === this.id) return entry;
+      const key = getReportKey(entry.id);
+      const stored = await this.registry.readDated?.(key.name);
+      const latest: NodeReport | undefined = stored?.text ? JSON.parse(stored.text) : await key.get(this.registry);
+      // The clock of a device can go back at any start.
+      const isNewer = latest !== undefined && entry.call !== null && (entry.device || latest.time >= entry.time);
+      return { ...isNewer ? latest : entry, ...stored?.time && { lastContact: stored.time } };
+    }));
   }
 }

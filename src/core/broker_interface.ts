@@ -53,6 +53,8 @@ export interface Registry {
    * listener is called later.
    */
   readWatched?(key: string): Promise<string | undefined>;
+  /** Reads a key, with the broker's time of its last write in ISO 8601 format. */
+  readDated?(key: string): Promise<{ readonly text: string | undefined; readonly time?: string }>;
   /** Writes a key unconditionally, in one round trip. Follow such a key with `onWrite` instead of `onChange`. */
   put?(key: string, text: string): Promise<void>;
   /**

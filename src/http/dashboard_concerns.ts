@@ -1,11 +1,13 @@
 /** Lists what endangers a cluster's data or availability, including what is not known, with the remedy for each. */
+import type { ListedNode } from "../cluster/node_directory.ts";
 import { splitNodeName } from "../cluster/node_names.ts";
 import { formatCommand, formatCount } from "../core/format.ts";
-import type { ProblemCode } from "../core/problems.ts";
-import { findSiteFailure } from "../core/proxy_report.ts";
+import { isBrokerOutage } from "../core/problems.ts";
 import type { ExaminedStatus } from "../doctor/examine.ts";
 import type { Finding, FindingKind } from "../doctor/findings.ts";
-import { describeSilence, formatProblem } from "../state/health_check.ts";
+import { FAULT_ADVICE } from "../state/fault_codes.ts";
+import { formatFault } from "../state/faults.ts";
+import { describeSilence } from "../state/health_check.ts";
 import { describeMigration, findPause } from "../state/status.ts";
 import type { Backup, Concern, Quorum, ShownNode } from "./page/state.ts";
 
@@ -15,6 +17,7 @@ const MAX_ITEMS = 12;
 const MAX_STATEMENTS = 3;
 /** The findings that concern speed or failing statements. All others mean that data can be lost or differ. */
 const HARMLESS_TO_DATA: readonly FindingKind[] = [
+  "site_failing",
   "apply_delay",
   "rollback_journal",
   "restricted_ids",
@@ -22,16 +25,10 @@ const HARMLESS_TO_DATA: readonly FindingKind[] = [
   "broker_offline",
   "single_broker",
 ];
-/** The problems for which the doctor has a finding. */
-const DOCTOR_CODES: readonly (ProblemCode | undefined)[] = [
-  "backup_failing",
-  "apply_delay",
-  "broker_offline",
-  "single_broker",
-  "unlisted_database",
-  "unused_database",
-];
+/** A node with one of these faults cannot stand in for a lost machine. */
+const DISABLING = ["site_failing", "disk_full", "broker_down", "replication_blocked", "incomplete_tables"];
 const FINDING_ACTIONS: { readonly [Kind in FindingKind]?: string } = {
+  site_failing: "Bring the site back",
   lost_records: "Review the lost records",
   renumbered_rows: "Review the renumbered rows",
   differing_rows: "Repair the differing rows",
@@ -48,27 +45,25 @@ const BOTH = ["data", "machine"] as const;
 /** What one node knows about itself and its cluster. */
 export interface Facts {
   readonly report: ExaminedStatus;
-  /** The reasons why this node is not fully replicating. */
-  readonly notReady: readonly string[];
   /** An upper bound on the age of this node's oldest pending change. */
   readonly pendingSeconds: number;
   /** Empty if the nodes have not been polled recently. */
-  readonly nodes: readonly ShownNode[];
+  readonly nodes: readonly (ListedNode & ShownNode)[];
   readonly quorum: Quorum | null;
   readonly backup: Backup | null;
 }
 
-/** Within a level, a failing site comes first, and other causes come before their consequences. */
+/** Within a level, faults come first, and other causes come before their consequences. */
 export function listConcerns(facts: Facts): Concern[] {
   const outage = checkConnection(facts);
   return [
-    ...checkSite(facts),
+    ...checkFaults(facts, outage.length > 0),
     ...outage,
     ...checkMigration(facts),
     ...checkThisNode(facts, outage.length > 0),
     // Without a broker, nothing current is known about the other machines.
     ...outage.length > 0 ? [] : [...checkNodes(facts), ...checkQuorum(facts)],
-    ...checkFindings(facts, outage.length > 0),
+    ...checkFindings(facts),
     ...checkBackup(facts),
     ...checkConflicts(facts),
     ...outage.length > 0 ? [] : checkTopology(facts),
@@ -89,31 +84,42 @@ function unknown(id: string, affects: Concern["affects"], title: string, command
   return { id, level: "unknown", affects, title, action: "Wait a moment", advice, command };
 }
 
-function checkSite({ report, nodes }: Facts): Concern[] {
-  const peers = nodes.filter(({ id, health }) => id !== report.node && health !== "silent" && health !== "stopped");
-  const failing = [{ label: "this node", siteFailure: findSiteFailure(report) }, ...peers]
-    .filter(({ siteFailure }) => siteFailure !== undefined);
-  if (failing.length === 0) return [];
-  return [{
-    id: "site_failing",
-    level: "bad",
-    affects: ["machine"],
-    title: `The proxy is rejecting requests on ${failing.length === 1 ? failing[0]!.label : `${failing.length} nodes`}`,
-    action: "Bring the site back",
-    items: failing.map(({ label, siteFailure }) => `${label}: ${siteFailure}`),
-    advice: "Make sure that the application runs and answers at --proxy-target. For other causes, read Marmot's log " +
-      "there and run:",
-    command: formatCommand("status", report.db),
-  }];
+/** Returns one concern for each code, however many nodes report it. */
+function checkFaults({ report, nodes, quorum }: Facts, isOffline: boolean): Concern[] {
+  // A device's last faults count while it is away. For another node, its absence is the concern.
+  const peers = isOffline
+    ? []
+    : nodes.filter((node) => node.id !== report.node && (node.state === "runs" || node.device));
+  const all = [{ label: "this node", faults: report.faults, device: undefined }, ...peers]
+    .flatMap(({ label, device, faults = [] }) => faults.map((fault) => ({ ...fault, label, device })));
+  const groups = Map.groupBy(all, ({ code }) => code);
+  // `checkConnection` and `checkQuorum` report this in more detail.
+  if (isOffline || (quorum !== null && quorum.current < quorum.brokers.length)) groups.delete("broker_offline");
+  return [...groups].map(([code, faults]) => {
+    const { label, severity, remedy } = faults[0]!;
+    const count = new Set(faults.map(({ label }) => label)).size;
+    const subject = count === 1 ? label : formatCount(count, "node");
+    const isDisabling = DISABLING.includes(code) && faults.some(({ device }) => !device);
+    return {
+      id: code,
+      level: severity === "error" ? "bad" : "warning",
+      affects: BOTH.filter((topic) => topic === "data" ? !HARMLESS_TO_DATA.includes(code) : isDisabling),
+      // A newer node can report a code that this version does not know.
+      title: `On ${subject}: ${Object.hasOwn(FAULT_ADVICE, code) ? FAULT_ADVICE[code].title(faults.length) : code}`,
+      action: FINDING_ACTIONS[code] ?? `Check ${subject}`,
+      items: faults.map((fault) => `${fault.label}: ${fault.name ? formatFault(fault) : fault.cause}`),
+      advice: remedy,
+    };
+  });
 }
 
 function checkConnection({ report }: Facts): Concern[] {
-  const reasons = report.problems?.filter(({ subject, stands }) => subject === "broker" && stands) ?? [];
+  const reasons = report.problems?.filter(isBrokerOutage) ?? [];
   if ((report.connected || findPause(report)) && reasons.length === 0) return [];
   const pending = countPending(report);
   return [{
     id: "broker",
-    level: "bad",
+    level: report.mayBeOffline ? "warning" : "bad",
     affects: BOTH,
     title: "The brokers are unreachable or have no quorum",
     action: "Bring the brokers back",
@@ -143,39 +149,11 @@ function checkMigration({ report: { db, migration } }: Facts): Concern[] {
   }];
 }
 
-function checkThisNode({ report, notReady, pendingSeconds }: Facts, isOffline: boolean): Concern[] {
+function checkThisNode({ report, pendingSeconds }: Facts, isOffline: boolean): Concern[] {
   const concerns: Concern[] = [];
   const command = formatCommand("status", report.db);
   const silence = describeSilence(report.silentMs ?? 0);
   if (silence !== undefined) concerns.push(unknown("status", BOTH, "This node's status is out of date", command));
-  // An outage of the broker also stops the shards.
-  const problems = (report.problems ?? []).filter(({ subject, code }) =>
-    !(isOffline && (subject === "broker" || subject === "shard")) && !DOCTOR_CODES.includes(code)
-  );
-  const blocking = problems.filter(({ stands }) => stands).map(formatProblem);
-  // The node lists a fault as a problem a moment after it occurs.
-  const stops = [
-    ...report.diskFull ? [report.diskFull] : [],
-    ...blocking.length > 0 || isOffline ? blocking : notReady,
-  ];
-  const advice = "Remove the cause above. Marmot then continues from where it stopped.";
-  if (stops.length > 0) {
-    const [title, action] = ["This node is not replicating everything", "Unblock this node"];
-    concerns.push({ id: "self", level: "bad", affects: BOTH, title, action, items: stops, advice, command });
-  }
-  const warnings = problems.filter(({ stands }) => !stands).map(formatProblem);
-  if (warnings.length > 0) {
-    concerns.push({
-      id: "problems",
-      level: "warning",
-      affects: ["data"],
-      title: `This node reports ${formatCount(warnings.length, "problem")}`,
-      action: "Check this node",
-      items: warnings,
-      advice: "Replication continues. For details, run:",
-      command,
-    });
-  }
   if (!isOffline && pendingSeconds > MAX_NORMAL_LAG_SECONDS && countPending(report) > 0) {
     concerns.push({
       id: "pending",
@@ -198,12 +176,10 @@ function checkNodes({ report, nodes, quorum }: Facts): Concern[] {
     const found = nodes.filter((node) => node.health === health && node.id !== report.node);
     if (found.length === 0) return [];
     const subject = found.length === 1 ? found[0]!.label : formatCount(found.length, "node");
-    const describe = ({ label, stops }: ShownNode) =>
-      health === "blocked" ? [`${label}: ${stops.join("; ")}`] : found.length > 1 ? [label] : [];
     // The application of a stopped node can keep writing, so its last report proves nothing.
     const holdsData = health !== "lagging";
     // The node's poll and the stream's heartbeats can notice a failure at different times.
-    const countsForQuorum = health !== "lagging" && health !== "blocked" && quorum !== null &&
+    const countsForQuorum = holdsData && quorum !== null &&
       quorum.brokers.some(({ server, state }) => state === "current" && found.some((node) => node.server === server));
     return [{
       id: health,
@@ -211,7 +187,7 @@ function checkNodes({ report, nodes, quorum }: Facts): Concern[] {
       affects: [...holdsData ? ["data" as const] : [], ...countsForQuorum ? ["machine" as const] : []],
       title: `${subject} ${found.length === 1 ? "is" : "are"} ${verb}`,
       action: `${action} ${subject}`,
-      items: found.flatMap(describe),
+      items: found.length > 1 ? found.map(({ label }) => label) : [],
       advice,
       command,
     }];
@@ -220,7 +196,6 @@ function checkNodes({ report, nodes, quorum }: Facts): Concern[] {
     "remove it with `marmot forget NODE`.";
   return [
     ...concern("silent", "not responding", "Check", offline),
-    ...concern("blocked", "not replicating everything", "Unblock", "Run `marmot status` there for the remedy."),
     ...concern("stopped", "stopped", "Start", offline),
     ...concern("lagging", `over ${MAX_NORMAL_LAG_SECONDS} seconds behind`, "Watch", "Reads there return old data."),
   ];
@@ -262,13 +237,6 @@ function checkTopology({ report, nodes, quorum }: Facts): Concern[] {
     { id: "topology", level: "warning", affects: ["machine"], title, action, advice, command },
   ];
   const hostOf = ({ name }: ShownNode) => splitNodeName(name).host;
-  const invite = (title: string) =>
-    concern(
-      title,
-      "Add a machine",
-      "Surviving the loss of a machine takes three. To invite another, run this on the node that has the broker:",
-      formatCommand("invite", report.db),
-    );
   const servers = brokers.filter(({ state }) => state === "current").map(({ server }) => server);
   const embedded = nodes.filter(({ server }) => server !== undefined && servers.includes(server));
   if (brokers.length === needed) {
@@ -277,7 +245,10 @@ function checkTopology({ report, nodes, quorum }: Facts): Concern[] {
       return concern("Replication depends on one NATS server", "Replicate the streams", advice);
     }
     const title = `Replication depends on the broker on ${embedded[0]!.label}`;
-    if (nodes.length < 3) return invite(title);
+    if (nodes.filter(({ device }) => !device).length < 3) {
+      const advice = "Surviving its loss takes three machines without --broker never. To invite another, run there:";
+      return concern(title, "Add a machine", advice, formatCommand("invite", report.db));
+    }
     const advice = "Three brokers form on nodes that joined by invitation and can reach each other. Otherwise, run:";
     return concern(title, "Grow to three brokers", advice, formatCommand("cluster grow", report.db));
   }
@@ -291,11 +262,8 @@ function checkTopology({ report, nodes, quorum }: Facts): Concern[] {
   return concern("Only one machine serves the database", "Add a machine", "Start a node on another machine.");
 }
 
-function checkFindings({ report, quorum }: Facts, isOffline: boolean): Concern[] {
-  // `checkSite`, `checkConnection` and `checkQuorum` report these findings in more detail.
-  const lacksBroker = isOffline || (quorum !== null && quorum.current < quorum.brokers.length);
-  const isCovered = (kind: FindingKind) => kind === "site_failing" || (kind === "broker_offline" && lacksBroker);
-  const findings = report.doctor?.findings.filter(({ kind }) => !isCovered(kind));
+function checkFindings({ report }: Facts): Concern[] {
+  const findings = report.doctor?.findings.filter(({ kind }) => !report.faults?.some(({ code }) => code === kind));
   if (findings !== undefined) return findings.map(describeFinding);
   return [{
     ...unknown("doctor", ["data"], "The checks of marmot doctor failed", formatCommand("doctor", report.db)),
@@ -325,17 +293,9 @@ function checkBackup({ report, nodes, backup }: Facts): Concern[] {
   const has = (...kinds: FindingKind[]) => report.doctor?.findings.some(({ kind }) => kinds.includes(kind));
   if (has("no_backup", "backup_failing", "backup_stale")) return [];
   const command = formatCommand("status", report.db);
-  const concern = (level: Concern["level"], title: string, advice: string, items: string[] = []): Concern[] => [
-    { id: "backup", level, affects: ["data"], title, action: "Check the backup", items, advice },
+  const concern = (level: Concern["level"], title: string, advice: string): Concern[] => [
+    { id: "backup", level, affects: ["data"], title, action: "Check the backup", advice },
   ];
-  const running = nodes.filter(({ health }) => health !== "silent" && health !== "stopped");
-  // The doctor has more recent information about this node.
-  const failures = running.filter(({ id }) => id !== report.node).flatMap(({ label, backup }) =>
-    backup?.failure ? [`${label}: ${backup.failure}`] : []
-  );
-  if (failures.length > 0) {
-    return concern("bad", "The backup is failing", "Correct the cause above; Marmot retries.", failures);
-  }
   if (backup === null || (backup.hasStore && backup.storeUp === null)) {
     return [unknown("backup", ["data"], "The state of the backup is not known", command)];
   }
@@ -345,7 +305,7 @@ function checkBackup({ report, nodes, backup }: Facts): Concern[] {
   if (backup.snapshot === null) {
     return concern("warning", "The backup has no snapshot yet", "Nothing can be restored until the first is stored.");
   }
-  if (backup.hasStore || nodes.length === 0 || running.some((node) => node.backup !== undefined)) return [];
+  if (backup.hasStore || nodes.length === 0 || nodes.some((node) => node.state === "runs" && node.backup)) return [];
   return concern("warning", "No running node reports a store", "New changes need a node with --store to be backed up.");
 }
 

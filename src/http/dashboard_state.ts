@@ -1,6 +1,7 @@
 /** Collects the node status that the dashboard, the readiness check and the metrics report. */
 import { dirname } from "node:path";
 import { setTimeout as sleep } from "node:timers/promises";
+import { formatTotals, sortWorstFirst } from "../cluster/node_summary.ts";
 import { MarmotError } from "../core/errors.ts";
 import { describeEvent } from "../core/events.ts";
 import { msSince } from "../core/problems.ts";
@@ -11,11 +12,11 @@ import { readFreeBytes } from "../runtime/free_space.ts";
 import { sqliteProblem } from "../sqlite/driver/connection.ts";
 import { readBackupFile } from "../state/backup_file.ts";
 import { findDatabase } from "../state/data_directory.ts";
-import { combineLeases, findPause, readStatusInProcess, type StatusReport } from "../state/status.ts";
+import { combineLeases, findPause, listStops, readStatusInProcess, type StatusReport } from "../state/status.ts";
 import type { ClusterCache } from "./cluster_cache.ts";
 import type { Facts } from "./dashboard_concerns.ts";
 import { decideVerdicts, describeNodes, findWeakestQuorum } from "./dashboard_verdicts.ts";
-import type { Backup, ShownNode, State, Uploads } from "./page/state.ts";
+import type { Backup, State, Uploads } from "./page/state.ts";
 import type { ServedDatabase, ServedSite } from "./served_site.ts";
 
 /** The dashboard shows only the most recent snapshots. */
@@ -57,13 +58,11 @@ type ReadinessStatus = Pick<
 
 /** Returns the reasons why the node is not fully replicating. The list is empty if the node is ready. */
 export function listNotReadyReasons(status: ReadinessStatus): string[] {
-  const { running, connected, shards, parked, stops } = status;
+  const { running, connected } = status;
   if (!running) return ["node is starting"];
   return [
     ...connected ? [] : [findPause(status) ? `node is ${findPause(status)}ing` : "broker is unreachable"],
-    ...stops,
-    ...shards.flatMap(({ stream, stopped }) => stopped === null ? [] : [`${stream}: ${stopped}`]),
-    ...parked.map(({ table, reason }) => `${table}: ${reason}`),
+    ...listStops(status),
   ];
 }
 
@@ -98,16 +97,16 @@ async function collectSiteState(site: ServedSite, query: URLSearchParams): Promi
       proxy: reports[0]!.proxy,
       lease: combineLeases(reports),
       restorableUntil: reports.map(({ restorableUntil = "" }) => restorableUntil).sort()[0] || undefined,
-      uploads: uploads && describeUploads(uploads.facts),
+      uploads: uploads && describeUploads(uploads.facts.report, uploads.state.ready),
     },
   };
 }
 
-function describeUploads({ report: { files, rows, pending }, notReady }: Facts): Uploads {
+function describeUploads({ files, rows, pending }: StatusReport, ready: boolean): Uploads {
   const { behind, unwritten, awaited } = files!;
   const traffic = rows?.find(({ table }) => table === "files");
   return {
-    ready: notReady.length === 0,
+    ready,
     behind,
     outgoing: pending.find(({ table }) => table === "files")?.entries ?? 0,
     incoming: unwritten + (awaited ?? 0),
@@ -122,34 +121,34 @@ async function collectState(
   const [listed, replicas, snapshots] = await Promise.all([cache.nodes(), cache.replicas(), cache.snapshots()]);
   const report = await readExaminedReport(node);
   const conflicts = await retryWhileLocked(() => cache.conflicts.read());
-  const nodes = describeNodes(listed);
+  const nodes = describeNodes(sortWorstFirst(listed));
   // Only this node's entry was stamped by this clock.
   const own = nodes.find(({ id }) => id === report.node);
   const nodesCurrent = own !== undefined && Math.abs(msSince(own.time)) <= MAX_NODES_AGE_MS;
   const quorum = replicas.ageMs <= MAX_REPLICAS_AGE_MS ? findWeakestQuorum(replicas.streams) : null;
   const backup = readBackup(report, nodes, cache);
   const freeBytes = readFreeBytes(dirname(report.db));
-  const notReady = listNotReadyReasons(report);
   const { pendingSeconds } = cache;
   const state = {
     time: new Date().toISOString(),
     report,
-    ready: notReady.length === 0,
+    ready: listNotReadyReasons(report).length === 0,
     ...Number.isFinite(freeBytes) && { freeBytes },
     nodes,
     nodesCurrent,
+    ...nodesCurrent && { totals: formatTotals(listed) },
     quorum,
     backup,
     snapshots: snapshots.slice(-MAX_SNAPSHOTS).reverse(),
     conflicts,
     events: report.events?.map((count) => ({ ...count, description: describeEvent(count.event) })) ?? [],
   };
-  return { state, facts: { report, notReady, pendingSeconds, nodes: nodesCurrent ? nodes : [], quorum, backup } };
+  return { state, facts: { report, pendingSeconds, nodes: nodesCurrent ? nodes : [], quorum, backup } };
 }
 
 function readBackup(
   report: StatusReport,
-  nodes: readonly ShownNode[],
+  nodes: Facts["nodes"],
   { storeUp, storeCheckAgeMs }: ClusterCache,
 ): Backup | null {
   const known = readBackupFile(findDatabase(report.db, false));

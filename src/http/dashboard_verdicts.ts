@@ -2,6 +2,7 @@
 import type { StreamReplica } from "../core/change_stream_interface.ts";
 import type { ListedNode } from "../cluster/node_directory.ts";
 import { listShortNames, splitNodeName } from "../cluster/node_names.ts";
+import { describeState } from "../cluster/node_summary.ts";
 import { formatCount } from "../core/format.ts";
 import { type Facts, listConcerns, MAX_NORMAL_LAG_SECONDS } from "./dashboard_concerns.ts";
 import type { Concern, Level, Quorum, ShownNode, Verdict, Verdicts } from "./page/state.ts";
@@ -63,7 +64,8 @@ function judgeData(concerns: readonly Concern[], { nodes }: Facts): Verdict {
     return { level: "warning", answer: DATA_ANSWERS.warning, reason };
   }
   const copies = formatCount(nodes.filter(({ health }) => health === "ok").length, "node");
-  return { level: "good", answer: "Yes", reason: `It is current on ${copies} and is backed up.` };
+  const caveat = nodes.some(({ health }) => health === "offline") ? " Offline devices may have unsent changes." : "";
+  return { level: "good", answer: "Yes", reason: `It is current on ${copies} and is backed up.${caveat}` };
 }
 
 function judgeMachine(concerns: readonly Concern[], { quorum }: Facts): Verdict {
@@ -104,11 +106,8 @@ export function describeNodes(nodes: readonly ListedNode[]): (ListedNode & Shown
   const forms = nodes.map(({ name }) => listShortNames(name));
   return nodes.map((node, index) => {
     const isUnique = (form: string) => forms.filter((other) => other.includes(form)).length === 1;
-    return { ...node, label: forms[index]!.find(isUnique) ?? node.name, health: judgeNode(node) };
+    const state = describeState(node);
+    const health = state !== "running" ? state : node.behind.seconds > MAX_NORMAL_LAG_SECONDS ? "lagging" : "ok";
+    return { ...node, label: forms[index]!.find(isUnique) ?? node.name, health };
   });
-}
-
-function judgeNode({ state, stops, behind }: ListedNode): ShownNode["health"] {
-  if (state !== "runs") return state;
-  return stops.length > 0 ? "blocked" : behind.seconds > MAX_NORMAL_LAG_SECONDS ? "lagging" : "ok";
 }

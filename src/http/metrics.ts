@@ -2,7 +2,6 @@
 import { Counter, Gauge, Registry } from "prom-client";
 import { SHORT_ID_LENGTH } from "../core/format.ts";
 import { msSince, type Problem } from "../core/problems.ts";
-import { findSiteFailure } from "../core/proxy_report.ts";
 import type { ListedNode } from "../cluster/node_directory.ts";
 import type { Manifest } from "../snapshot/manifest.ts";
 import type { ShardStatus, StatusReport } from "../state/status.ts";
@@ -22,33 +21,35 @@ export interface ClusterMetricsInput {
   readonly pendingSeconds: number;
 }
 
-/** A single unlabeled value, or one value for each label value. */
-type Values = number | readonly (readonly [label: string, value: number])[];
+/** A single unlabeled value, or one for each value of the labels. An unknown value has no series. */
+type Values = number | readonly (readonly [labels: string | readonly string[], value: number | undefined])[];
 
 /** Adds the series of one database. Those of the main database have no `database` label. */
 class Metrics {
   constructor(readonly registry = new Registry(), private readonly labels: { readonly database?: string } = {}) {}
 
-  gauge(name: string, help: string, values: Values, label?: string): void {
-    const config = this.buildConfig(name, help, label);
+  gauge(name: string, help: string, values: Values, ...names: string[]): void {
+    const config = this.buildConfig(name, help, names);
     const gauge = this.registry.getSingleMetric(config.name) as Gauge | undefined ?? new Gauge(config);
-    for (const [labels, value] of this.listSeries(values, label)) gauge.set(labels, value);
+    for (const [labels, value] of this.listSeries(values, names)) gauge.set(labels, value);
   }
 
-  counter(name: string, help: string, values: Values, label?: string): void {
-    const config = this.buildConfig(`${name}_total`, help, label);
+  counter(name: string, help: string, values: Values, ...names: string[]): void {
+    const config = this.buildConfig(`${name}_total`, help, names);
     const counter = this.registry.getSingleMetric(config.name) as Counter | undefined ?? new Counter(config);
-    for (const [labels, value] of this.listSeries(values, label)) counter.inc(labels, value);
+    for (const [labels, value] of this.listSeries(values, names)) counter.inc(labels, value);
   }
 
-  private listSeries(values: Values, label: string | undefined): [Record<string, string>, number][] {
+  private listSeries(values: Values, names: string[]): [Record<string, string>, number][] {
     if (typeof values === "number") return [[{ ...this.labels }, values]];
-    return values.map(([labelValue, value]) => [{ [label!]: labelValue, ...this.labels }, value]);
+    return values.flatMap(([texts, value]) => {
+      const labels = Object.fromEntries([texts].flat().map((text, index) => [names[index], text]));
+      return value === undefined ? [] : [[{ ...labels, ...this.labels }, value]];
+    });
   }
 
-  private buildConfig(name: string, help: string, label: string | undefined) {
-    const labelNames = [...label === undefined ? [] : [label], "database"];
-    return { name: `marmot_${name}`, help, labelNames, registers: [this.registry] };
+  private buildConfig(name: string, help: string, names: string[]) {
+    return { name: `marmot_${name}`, help, labelNames: [...names, "database"], registers: [this.registry] };
   }
 }
 
@@ -98,8 +99,8 @@ function addLeaseMetrics(metrics: Metrics, { lease, node }: StatusReport): void 
   metrics.counter("writes_outside_lease", "Commits while no leased work ran on this node.", lease.writesOutside);
 }
 
-function addProxyMetrics(metrics: Metrics, { running, proxy }: StatusReport): void {
-  const isFailing = findSiteFailure({ running, proxy }) !== undefined;
+function addProxyMetrics(metrics: Metrics, { faults = [], proxy }: StatusReport): void {
+  const isFailing = faults.some(({ code }) => code === "site_failing");
   metrics.gauge("site_failing", "1 if the application is down or the proxy fails most reads or writes.", +isFailing);
   if (proxy === undefined) return;
   metrics.counter("proxy_requests", "Requests to the proxy, by outcome.", Object.entries(proxy.requests), "outcome");
@@ -134,13 +135,7 @@ function addDoctorMetrics(metrics: Metrics, { doctor }: ExaminedStatus): void {
 function addStreamMetrics(metrics: Metrics, { connected, shards }: StatusReport): void {
   metrics.gauge("broker_connected", "1 if the node is connected to the broker, 0 otherwise.", Number(connected));
   const byStream = (name: string, help: string, value: (shard: ShardStatus) => number | undefined) => {
-    const values = shards.map((shard) => [shard.stream, value(shard)] as const);
-    metrics.gauge(
-      name,
-      help,
-      values.flatMap(([labelValue, value]) => value === undefined ? [] : [[labelValue, value]]),
-      "stream",
-    );
+    metrics.gauge(name, help, shards.map((shard) => [shard.stream, value(shard)]), "stream");
   };
   byStream(
     "shard_behind_messages",
@@ -243,7 +238,7 @@ function addClusterMetrics(metrics: Metrics, { nodes, snapshots, storeUp }: Clus
   const runningFirst = nodes.toSorted((a, b) => Number(b.state === "runs") - Number(a.state === "runs"));
   const toLabel = ({ id, name }: ListedNode) =>
     runningFirst.find((node) => node.name === name)!.id === id ? name : `${name} (${id.slice(0, SHORT_ID_LENGTH)})`;
-  const byNode = (name: string, help: string, value: (node: ListedNode) => number) => {
+  const byNode = (name: string, help: string, value: (node: ListedNode) => number | undefined) => {
     metrics.gauge(name, help, nodes.map((node) => [toLabel(node), value(node)]), "node");
   };
   byNode("node_up", "1 if the node is running, 0 otherwise.", ({ state }) => Number(state === "runs"));
@@ -253,6 +248,21 @@ function addClusterMetrics(metrics: Metrics, { nodes, snapshots, storeUp }: Clus
     "Age of the oldest message that the node has not yet applied.",
     ({ behind }) => behind.seconds,
   );
+  byNode(
+    "node_may_be_offline",
+    "1 for a device seen within half of the retention.",
+    (node) => node.mayBeOffline ? 1 : 0,
+  );
+  const countPending = ({ state, pending }: ListedNode) => state === "runs" ? pending : undefined;
+  byNode("node_pending_changes", "The node's unreplicated changes. Unknown unless it is running.", countPending);
+  const getContact = ({ lastContact }: ListedNode) => lastContact ? Date.parse(lastContact) / 1_000 : undefined;
+  byNode("node_last_contact_timestamp_seconds", "Time of the node's last report, by the broker's clock.", getContact);
+  const versions: Values = nodes.map((node) => [[toLabel(node), node.version], 1]);
+  metrics.gauge("node_info", "Always 1. The label contains the node's version.", versions, "node", "version");
+  const faults: Values = nodes.flatMap((node) =>
+    node.faults?.map(({ code, severity }) => [[toLabel(node), code, severity], 1] as const) ?? []
+  );
+  metrics.gauge("node_fault", "1 for each fault in the node's last report.", faults, "node", "code", "severity");
   if (storeUp === undefined) return;
   metrics.gauge("store_up", "1 if the last attempt to list the store succeeded, 0 otherwise.", Number(storeUp));
   const last = snapshots.at(-1);

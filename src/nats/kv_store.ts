@@ -66,10 +66,11 @@ export class KvStore {
     return `_INBOX.${this.bucket}.${key}`;
   }
 
-  async get(key: string): Promise<KvEntry> {
+  async get(key: string): Promise<KvEntry & { readonly time?: string }> {
     const entry = await this.#request("idempotent", () => this.kv.get(key));
     if (entry === null) return { text: undefined, revision: 0 };
-    return { text: entry.operation === "PUT" ? entry.string() : undefined, revision: entry.revision };
+    const text = entry.operation === "PUT" ? entry.string() : undefined;
+    return { text, revision: entry.revision, time: entry.created.toISOString() };
   }
 
   /** Returns the matching key with the lowest revision above `revision`, if there is one. */

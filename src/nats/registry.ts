@@ -149,7 +149,7 @@ export class KvRegistry implements Registry {
 
   /** Like `replicas`, but follows the current size of an automatic cluster. */
   async readReplicaCount(): Promise<number> {
-    return parseReplicaCount(await this.#read(BROKERS_KEY_NAME)) ?? this.replicas;
+    return parseReplicaCount((await this.readDated(BROKERS_KEY_NAME)).text) ?? this.replicas;
   }
 
   async agreeShards(shards: number): Promise<void> {
@@ -235,15 +235,15 @@ export class KvRegistry implements Registry {
   }
 
   async isLeased(nodeId: string): Promise<boolean> {
-    return await this.#read(`lease.${nodeId}`) !== undefined;
+    return (await this.readDated(`lease.${nodeId}`)).text !== undefined;
   }
 
   async listRecentlyLeased(): Promise<ReadonlySet<string>> {
     return new Set(await this.store.listSuffixes("lease.").catch(failTo("list the leases of the nodes")));
   }
 
-  async #read(key: string): Promise<string | undefined> {
-    return (await this.store.get(key).catch(failTo(`read the registry entry ${key}`))).text;
+  readDated(key: string): ReturnType<KvStore["get"]> {
+    return this.store.get(key).catch(failTo(`read the registry entry ${key}`));
   }
 
   /** Stores `proposal` unless the key already has a value, and returns the key's value. */

@@ -90,7 +90,7 @@ export class BackgroundTasks {
     const { broker, context: { runtime, signal } } = this;
     if (broker === undefined) return [];
     if (!recent) return await listNodes(broker, runtime, signal);
-    return await listNodesCached(broker, this.nodeContext.status().id, runtime, signal);
+    return await listNodesCached(broker, this.nodeContext.status(), runtime, signal);
   }
 
   /** Resolves when all tasks have ended. Abort the signal and close the broker first. */

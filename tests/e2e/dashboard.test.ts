@@ -2,10 +2,12 @@
 import assert from "node:assert/strict";
 import { writeFile } from "node:fs/promises";
 import { test } from "node:test";
+import { startHttp } from "../../src/http/server.ts";
 import { Browser, REMOTE_HOST } from "../harness/browser.ts";
 import { type Cluster, startCluster, waitUntil } from "../harness/cluster.ts";
 import { freePort } from "../harness/nats.ts";
 import { runProgram } from "../harness/process.ts";
+import { startDeviceServer } from "../harness/reported_devices.ts";
 import { marmotCommand } from "../harness/runtime.ts";
 import { haveProgram } from "../harness/skip.ts";
 import { tempFolder } from "../harness/tmp.ts";
@@ -36,9 +38,9 @@ test("the dashboard works on plain HTTP from another host, and withdraws its ans
   );
   await browser.waitForText(
     "section[data-key=nodes]",
-    /2 of 2 running.*a\.db \(this node\) running.*b\.db running/,
+    /a\.db \(this node\) running.*b\.db running/,
   );
-  await browser.waitForText("header", /a\.db, [\d.]+ [MGT]B of disk space free/);
+  await browser.waitForText("header", /2 nodes: 2 running; none with faults.*a\.db, [\d.]+ [MGT]B of disk space free/);
   await checkConflictsAndSelection(cluster, browser);
 
   assert.equal(await browser.evaluate("isSecureContext"), false);
@@ -52,6 +54,35 @@ test("the dashboard works on plain HTTP from another host, and withdraws its ans
   assert.equal(await browser.click("[data-key=colliding_ids] button"), "Copied");
   assert.equal(await browser.paste(), `marmot doctor ${cluster.a.path} --fix`);
   await checkFailures(cluster, browser);
+});
+
+test("the one broken device among 50 is visible without scrolling", async (context) => {
+  if (!await haveProgram(context, ["chromium", "--version"])) return;
+  await using server = await startDeviceServer();
+  const fault = { code: "disk_full", severity: "error", cause: `no space ${HOSTILE}`, remedy: HOSTILE } as const;
+  for (let number = 1; number <= 50; number++) {
+    await server.addDevice(`till-${number}`, number % 2 ? "online" : "offline", {
+      faults: number === 37 ? [fault] : [],
+    });
+  }
+  await using stack = new AsyncDisposableStack();
+  const port = await freePort();
+  const http = stack.adopt(await startHttp({ listen: { host: "127.0.0.1", port } }), (http) => http.close());
+  http.attachNode({ node: server.node, store: undefined, broker: () => server.broker });
+  await using browser = await Browser.start();
+  const screen = { width: 1280, height: 640, deviceScaleFactor: 1, mobile: false };
+  await browser.send("Emulation.setDeviceMetricsOverride", screen);
+  await browser.open(`http://127.0.0.1:${port}/`);
+
+  await browser.waitForText("header", /51 nodes: 26 running, 25 offline; 1 with faults/);
+  await browser.waitForText("#verdicts", /Check till-37 On till-37: The disk is full/);
+  await browser.waitForText("tr[data-key=till-2]", /offline, last contact \d+ (s|min) ago .*unknown/);
+  const visible = await browser.evaluate<string>(`{
+    const { left, bottom } = document.querySelector("tr[data-key=till-37]").getBoundingClientRect();
+    document.elementFromPoint(left + 2, bottom - 2)?.closest("tr").innerText;
+  }`);
+  assert.match(visible, /^till-37.*no space <img/s);
+  assert.deepEqual(await browser.evaluate("[scrollY, document.title, document.images.length]"), [0, "Marmot", 0]);
 });
 
 async function checkConflictsAndSelection({ a, b, whileFrozen, converged }: Cluster, browser: Browser): Promise<void> {

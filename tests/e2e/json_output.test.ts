@@ -72,7 +72,9 @@ test("every command that reports something prints only JSON with --json", async 
 
   await b.stop();
   const other = (await json("nodes")).find(({ name }: { name: string }) => name.endsWith(b.path));
-  assert.equal((await json("forget", other.id, "--force")).id, other.id);
+  const forgotten = await json("forget", other.id, "--force");
+  assert.deepEqual([forgotten.id, forgotten.lostChanges], [other.id, other.pending || null]);
+  assert.match(forgotten.notes.join(), /unknown how many unsent changes/);
   await a.stop();
   assert.ok((await json("cleanup", "--force")).removed.includes("__marmot__node"));
   assert.deepEqual([...covered].sort(), createProgram().commands.map((command) => command.name()).sort());

@@ -122,9 +122,10 @@ async function chooseSurvivor(
 }
 
 const GROW_MESSAGES: Readonly<Record<ClusterSize, string>> = {
-  3: "A three-broker cluster will form as soon as three nodes can reach each other. It tolerates the loss of any one.",
-  5: "A five-broker cluster will form as soon as five nodes can reach each other. Each stores all streams, " +
-    "so it tolerates the loss of any two.",
+  3: "A three-broker cluster will form as soon as three nodes without --broker never can reach each other. " +
+    "It tolerates the loss of any one.",
+  5: "A five-broker cluster will form as soon as five nodes without --broker never can reach each other. " +
+    "Each stores all streams, so it tolerates the loss of any two.",
 };
 
 /** Parses the value of --brokers. Throws a usage error for an unsupported size. */

@@ -14,7 +14,7 @@ import { type ListedNode, listNodes, removeFromDirectory } from "../../cluster/n
 import { listVanished, removeVanished, type VanishedNode } from "../../cluster/vanished_nodes.ts";
 import type { Broker, Registry } from "../../core/broker_interface.ts";
 import { EXIT, MarmotError } from "../../core/errors.ts";
-import { SHORT_ID_LENGTH } from "../../core/format.ts";
+import { joinLines, SHORT_ID_LENGTH } from "../../core/format.ts";
 import { findDatabase } from "../../state/data_directory.ts";
 import { readMemberFile } from "../../state/membership_file.ts";
 import { awaitConfirmation } from "./invitations.ts";
@@ -27,6 +27,8 @@ import { DATABASES_KEY, DIRECTORIES_KEY, openAuxiliaryBroker } from "../../clust
 import { FILES_DATABASE } from "../../state/site_file.ts";
 
 const REPLACE_SECRET = "Run `marmot cluster shrink`, forget the node, then run `marmot cluster grow`";
+const UNKNOWN_CHANGES = "Warning: the node is offline, so it is unknown how many unsent changes it has. Keep its " +
+  "disk until you have checked `marmot status` there. If it joins again, it publishes them.";
 const SEE_MANUAL = 'See "Revoking access" in docs/operate/security.md';
 
 /**
@@ -81,12 +83,13 @@ export async function forget(context: CommandContext, name: string, force: boole
     if (node.pending > 0) {
       lines.push(`${node.pending} changes that existed only on that node at ${node.time} are lost.`);
     }
+    if (node.state !== "runs") lines.push(UNKNOWN_CHANGES);
     if (nodes.some(({ backup }) => backup) && nodes.every(({ id, backup }) => id === node.id || !backup)) {
       lines.push("Warning: the backup has ended, because no other node has --store. Restart one with that option.");
     }
     const lockedOut = node.key !== undefined && !knowsSecret;
-    const json = { id: node.id, name: node.name, lockedOut, lostChanges: node.pending, notes: lines };
-    return { text: lines.join("\n"), json };
+    const lostChanges = node.state === "runs" || node.pending > 0 ? node.pending : null;
+    return { text: joinLines(lines), json: { id: node.id, name: node.name, lockedOut, lostChanges, notes: lines } };
   });
 }
 

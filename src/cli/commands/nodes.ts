@@ -1,10 +1,12 @@
 /** `marmot nodes`: lists the cluster's nodes and their state. */
 import type { Broker } from "../../core/broker_interface.ts";
-import { alignColumns, SHORT_ID_LENGTH } from "../../core/format.ts";
+import { alignColumns, formatCount, joinLines, SHORT_ID_LENGTH } from "../../core/format.ts";
 import { type ListedNode, listNodes } from "../../cluster/node_directory.ts";
+import { describeState, formatTotals, sortWorstFirst } from "../../cluster/node_summary.ts";
 import { listVanished, type VanishedNode } from "../../cluster/vanished_nodes.ts";
 import { readLastSnapshot, type SnapshotSummary } from "../../snapshot/scheduler.ts";
 import { readLastCachedSnapshot } from "../../snapshot/broker_cache_scheduler.ts";
+import { formatFault } from "../../state/faults.ts";
 import { listBrokers, type ListedBroker } from "./nodes_brokers.ts";
 import { withBroker } from "./connect.ts";
 import type { CommandContext } from "./context.ts";
@@ -79,26 +81,29 @@ type NodeWithSnapshot = ListedNode & { readonly snapshot?: string; readonly snap
 function formatNodeTable(nodes: readonly NodeWithSnapshot[]): string {
   if (nodes.length === 0) return "No node has joined the cluster yet.";
   const commonSchema = findCommonSchema(nodes);
-  const rows = nodes.map((
-    { id, name, version, state, time, behind: { messages, seconds }, pending, schema, snapshot, stops },
-  ) => [
-    id.slice(0, SHORT_ID_LENGTH),
-    name,
-    version,
-    state !== "runs" ? `${state} since ${time}` : stops.length > 0 ? "stalled" : "running",
-    messages === 0
-      ? stops.length > 0 ? "unknown" : "no"
-      : `${messages} ${messages === 1 ? "message" : "messages"}, ${seconds} s`,
-    String(pending),
-    schema === commonSchema ? "same" : "differs",
-    snapshot ?? "",
-  ]);
+  const sorted = sortWorstFirst(nodes);
+  const rows = sorted.map((node) => {
+    const { id, name, version, state, lastContact = "unknown", behind, pending, schema, snapshot = "", stops } = node;
+    const running = stops.length > 0 ? "stalled" : node.faults?.[0]?.severity === "error" ? "faulty" : "running";
+    const lag = `${formatCount(behind.messages, "message")}, ${behind.seconds} s`;
+    return [
+      id.slice(0, SHORT_ID_LENGTH),
+      name,
+      version,
+      state === "runs" ? running : `${describeState(node)}, last contact ${lastContact}`,
+      behind.messages > 0 ? lag : stops.length > 0 ? "unknown" : "no",
+      state === "runs" ? String(pending) : "unknown",
+      schema === commonSchema ? "same" : "differs",
+      snapshot,
+    ];
+  });
   const header = ["node", "location", "version", "state", "behind", "pending", "schema", "snapshot"];
-  const lines = alignColumns([header, ...rows]);
-  const stops = nodes.flatMap(({ id, stops }) =>
-    stops.map((reason) => `${id.slice(0, SHORT_ID_LENGTH)} is stalled: ${reason}`)
+  const faults = sorted.flatMap(({ name, faults = [] }) =>
+    faults.flatMap((
+      fault,
+    ) => [`${fault.severity} ${fault.code} on ${name}, ${formatFault(fault)}`, `  ${fault.remedy}`])
   );
-  return [...lines, ...stops].join("\n");
+  return joinLines([formatTotals(nodes), ...faults, "", ...alignColumns([header, ...rows])]);
 }
 
 function formatBrokerTable(brokers: readonly ListedBroker[], nodes: readonly ListedNode[]): string {

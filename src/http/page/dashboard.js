@@ -27,10 +27,10 @@ const CONFLICT_DESCRIPTIONS = {
   "rewound": "An unconfirmed write was undone when its node lost the write lease.",
   "renumbered": "Rows have new IDs. A reference to an old ID can name another row.",
 };
-/** Worst first. @type {Record<ShownNode["health"], [text: string, className: string]>} */
+/** @type {Record<ShownNode["health"], [text: string, className: string]>} */
 const HEALTH = {
   silent: ["not responding", "bad"],
-  blocked: ["blocked", "bad"],
+  offline: ["offline", "soft"],
   stopped: ["stopped", "warning"],
   lagging: ["lagging", "warning"],
   ok: ["running", "good"],
@@ -43,6 +43,8 @@ const APPLICATION_STATES = {
   hung: ["not answering", "bad"],
   standby: ["standby", "soft"],
 };
+/** @type {Verdict} */
+const UNKNOWN = { level: "unknown", answer: "Unknown", reason: "This page has no current information." };
 const LEVEL_NAMES = { bad: "urgent", unknown: "unknown", warning: "warning" };
 
 /** Oldest first. @type {Sample[]} */
@@ -361,13 +363,9 @@ function nodeSection(state, { node: ownId, lease }) {
   if (knownNodes.length === 0) return [];
   const { nodesCurrent, quorum } = state;
   const isCurrent = nodesCurrent && !isBrokerDown(state);
-  const order = Object.keys(HEALTH);
-  const sorted = knownNodes.toSorted((a, b) =>
-    order.indexOf(a.health) - order.indexOf(b.health) || Number(!a.server) - Number(!b.server) ||
-    a.label.localeCompare(b.label, "en", { numeric: true })
-  );
   /** @type {Parameters<typeof table>[1]} */
-  const rows = sorted.map(({ id, name, label, health, server, backup, behind, pending, stops, time, version }) => {
+  const rows = knownNodes.map((node) => {
+    const { id, name, label, health, server, backup, behind, pending, faults = [], lastContact, version } = node;
     const roles = [
       ...quorum?.brokers.some((broker) => broker.server === server) ? ["broker"] : [],
       ...backup === undefined ? [] : ["backup"],
@@ -375,26 +373,26 @@ function nodeSection(state, { node: ownId, lease }) {
     ];
     const title = element("span", label);
     title.title = `${name} (${id.slice(0, 8)})`;
-    const [status, level] = HEALTH[health];
-    const isOffline = health === "silent" || health === "stopped";
-    const detail = isOffline ? `, seen ${formatAge(time)}` : stops.length > 0 ? `: ${stops.join("; ")}` : "";
+    const isRunning = health === "ok" || health === "lagging";
+    const [status, level] = isRunning && faults[0]?.severity === "error" ? ["faulty", "bad"] : HEALTH[health];
+    const seen = element("span", !isRunning && lastContact ? `, last contact ${formatAge(lastContact)}` : "", "soft");
+    const causes = faults.map(({ severity, cause }) => element("p", cause, severity === "error" ? "bad" : "warning"));
     const lag = behind.messages === 0 ? "none" : behind.seconds === 0 ? "< 1 s" : formatDuration(behind.seconds);
     return {
       key: id,
       cells: [
         [[title, element("span", id === ownId ? " (this node)" : "", "soft")]],
-        [[element("span", status, level), element("span", detail, "soft optional")]],
+        [[element("span", status, level), seen, ...causes], "text"],
         roles.join(", "),
         [lag, health === "lagging" ? "warning" : undefined],
-        formatNumber(pending),
+        isRunning ? formatNumber(pending) : ["unknown", "soft"],
         version,
       ],
     };
   });
   /** @type {Parameters<typeof table>[0]} */
   const columns = [["Node", "text"], ["State"], ["Roles", "optional"], ["Lag", "number"], ["Pending", "number"]];
-  const running = knownNodes.filter(({ health }) => health !== "silent" && health !== "stopped").length;
-  const title = isCurrent ? `Nodes: ${running} of ${knownNodes.length} running` : "Nodes, as last known";
+  const title = isCurrent ? "Nodes" : "Nodes, as last known";
   const content = table([...columns, ["Version", "number optional"]], rows);
   return section("nodes", title, [element("div", [content], isCurrent ? "card scroll" : "card scroll stale")]);
 }
@@ -566,26 +564,25 @@ function render(state) {
   /** @param {HTMLElement[]} cards */
   const grid = (cards) => cards.length === 0 ? [] : [element("div", cards, "cards wide")];
   show("main", [
+    ...nodeSection(state, report),
     ...siteCards.length === 0 ? [] : [withKey("site", element("section", siteCards, "cards facts"))],
     withKey("facts", element("section", facts, "cards facts")),
     ...section("concerns", "To do", concerns.map(concernCard)),
     ...section("databases", "Replicated data", databaseLinks(state)),
-    ...nodeSection(state, report),
     ...section("charts", "Traffic on this node", [element("div", charts, "cards")]),
     ...section("conflicts", `Unresolved conflicts${shown}`, grid(conflicts.map(conflictCard))),
     ...section("details", "Details", grid(detailCards(state, report))),
   ]);
   const space = state.freeBytes === undefined ? "" : `, ${formatBytes(state.freeBytes)} of disk space free`;
-  showSummary(ready ? "replicating" : "not replicating", ready ? "good" : "bad", report.db + space, verdicts);
+  const totals = state.totals === undefined || isBrokerDown(state) ? "" : `${state.totals} · `;
+  showSummary(ready ? "replicating" : "not replicating", ready ? "good" : "bad", totals + report.db + space, verdicts);
 }
 
 /** Withdraws the answers, and fades the rest of the page. @param {string} state @param {string} detail */
 function showFailure(state, detail) {
-  /** @type {Verdict} */
-  const unknown = { level: "unknown", answer: "Unknown", reason: "This page has no current information." };
   const reason = "Run marmot status on its machine, or open another node's dashboard.";
-  const action = { ...unknown, answer: "Check this node", reason };
-  showSummary(state, "bad", detail, { data: unknown, machine: unknown, action });
+  const action = { ...UNKNOWN, answer: "Check this node", reason };
+  showSummary(state, "bad", detail, { data: UNKNOWN, machine: UNKNOWN, action });
   document.querySelector("main")?.classList.add("stale");
 }
 
@@ -618,15 +615,6 @@ async function poll() {
 document.addEventListener("click", ({ target }) => {
   if (target instanceof HTMLButtonElement) copyCommand(target);
 });
-showSummary(
-  "loading",
-  "unknown",
-  "",
-  /** @type {Verdicts} */ ({
-    data: { level: "unknown", answer: "Unknown", reason: "" },
-    machine: { level: "unknown", answer: "Unknown", reason: "" },
-    action: { level: "unknown", answer: "Wait", reason: "" },
-  }),
-);
+showSummary("loading", "unknown", "", { data: UNKNOWN, machine: UNKNOWN, action: { ...UNKNOWN, answer: "Wait" } });
 restartExpiry();
 poll();

@@ -46,16 +46,14 @@ export interface ShownNode {
   readonly name: string;
   /** The shortest form of the name that no other node has. */
   readonly label: string;
-  readonly health: "ok" | "lagging" | "blocked" | "stopped" | "silent";
+  readonly health: "ok" | "lagging" | "offline" | "stopped" | "silent";
   readonly server?: string | undefined;
   readonly version: string;
-  readonly time: string;
+  readonly lastContact?: string | undefined;
   readonly behind: { readonly messages: number; readonly seconds: number };
   readonly pending: number;
-  readonly stops: readonly string[];
-  readonly siteFailure?: string | undefined;
+  readonly faults?: readonly { readonly severity: string; readonly cause: string }[] | undefined;
   readonly backup?: { readonly failure: string | null } | undefined;
-  readonly restored?: string | undefined;
 }
 
 /** The brokers of the stream that tolerates the fewest failures. */
@@ -169,6 +167,7 @@ export interface State {
   readonly nodes: readonly ShownNode[];
   /** False if `nodes` is missing or out of date. */
   readonly nodesCurrent: boolean;
+  readonly totals?: string;
   /** Null if no broker has answered recently. */
   readonly quorum: Quorum | null;
   /** Null until the node has learned about the cluster's backup. */

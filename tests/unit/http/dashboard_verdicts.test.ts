@@ -15,6 +15,8 @@ import { decideVerdicts, describeNodes, findWeakestQuorum } from "../../../src/h
 import type { State } from "../../../src/http/page/state.ts";
 import { LAST_RESTORE_TEST_KEY, writeMetadata } from "../../../src/sqlite/catalog/internal_tables.ts";
 import { openDatabase } from "../../../src/sqlite/driver/connection.ts";
+import { FAULT_ADVICE } from "../../../src/state/fault_codes.ts";
+import type { Fault } from "../../../src/state/faults.ts";
 import { waitUntil } from "../../harness/cluster.ts";
 import { memoryCluster } from "../../harness/memory_cluster.ts";
 
@@ -46,11 +48,15 @@ const problem = (fields: Partial<Problem>): Problem => ({
   ...fields,
 });
 
+function fault(code: Fault["code"], severity: Fault["severity"] = "error"): Fault {
+  return { code, severity, cause: "why", remedy: "how" };
+}
+
 type Changes = Partial<Omit<Facts, "report">> & { readonly report?: Partial<ExaminedStatus> };
 
 /** Decides for a healthy cluster of three with the given changes. */
 function decide(changes: Changes) {
-  const healthy = { notReady: [], pendingSeconds: 1, nodes: listNodes({}, {}, {}), backup: BACKUP };
+  const healthy = { pendingSeconds: 1, nodes: listNodes({}, {}, {}), backup: BACKUP };
   const quorum = quorumOf("current", "current", "current");
   return decideVerdicts({ ...healthy, quorum, ...changes, report: { ...REPORT, ...changes.report } });
 }
@@ -80,7 +86,7 @@ test("missing or stale information never gives a positive answer", () => {
   assertAnswers({ report: { doctor: undefined, doctorFailure: "why" } }, "Unknown | Yes | Run the doctor");
   // A warning does not hide that something worse may be unknown, but a known fault comes first.
   assertAnswers({ quorum: null, backup: { ...BACKUP, snapshot: null } }, "Unknown | Unknown | Wait a moment");
-  assertAnswers({ quorum: null, report: { diskFull: "full" } }, "At risk | No | Unblock this node");
+  assertAnswers({ quorum: null, report: { faults: [fault("disk_full")] } }, "At risk | No | Check this node");
 });
 
 test("a machine can be lost only while more brokers are current than a quorum needs", () => {
@@ -93,14 +99,14 @@ test("a machine can be lost only while more brokers are current than a quorum ne
   const quorum = quorumOf("current", "current", "current", "current", "away");
   assertAnswers({ ...five, quorum }, "Yes | Yes | Bring back web5");
   for (const report of [{ connected: false }, { problems: [problem({ subject: "broker" })] }]) {
-    assertAnswers({ report, notReady: ["broker is unreachable"] }, "At risk | No | Bring the brokers back");
+    assertAnswers({ report }, "At risk | No | Bring the brokers back");
   }
 });
 
 test("a rewind blocks this node, and is not blamed on the brokers", () => {
   const lease = { rewinding: true } as NonNullable<ExaminedStatus["lease"]>;
-  const { concerns } = decide({ report: { connected: false, lease, problems: [problem({})] } });
-  assert.deepEqual(concerns.map(({ id }) => id), ["self"]);
+  const { concerns } = decide({ report: { connected: false, lease, faults: [fault("replication_blocked")] } });
+  assert.deepEqual(concerns.map(({ id }) => id), ["replication_blocked"]);
 });
 
 test("one broker, or several on one machine, do not tolerate its loss", () => {
@@ -134,9 +140,12 @@ test("data is not safe without a working backup, wherever the store is configure
   assertAnswers({ backup: { ...BACKUP, snapshot: null } }, "Not entirely | Yes | Check the backup");
   assertAnswers({ backup: { ...BACKUP, storeUp: false } }, "At risk | Yes | Check the backup");
   const backup = { ...BACKUP, hasStore: false, storeUp: null };
-  const withStore = (failure: string | null) => ({ backup, nodes: listNodes({}, { backup: { failure } }, {}) });
-  assertAnswers(withStore(null), "Yes | Yes | Nothing");
-  assertAnswers(withStore("the disk is full"), "At risk | Yes | Check the backup");
+  const withStore = (...faults: Fault[]) => ({
+    backup,
+    nodes: listNodes({}, { backup: { failure: null }, faults }, {}),
+  });
+  assertAnswers(withStore(), "Yes | Yes | Nothing");
+  assertAnswers(withStore(fault("backup_failing")), "At risk | Yes | Repair the backup");
   assertAnswers({ backup }, "Not entirely | Yes | Check the backup");
 });
 
@@ -174,23 +183,44 @@ test("conflicts, blocked nodes and unsent writes put data in doubt", () => {
   assertAnswers({ report: { conflicts } }, "Not entirely | Yes | Review the conflicts");
   const renumbered = [{ table: "t", entries: 1, rows: 5, block: null }];
   assert.deepEqual(decide({ report: { conflicts: { ...conflicts, renumbered } } }).concerns, [], "no write was lost");
-  assertAnswers({ report: { problems: [problem({})] } }, "At risk | No | Unblock this node");
-  assertAnswers({ notReady: ["orders: parked"] }, "At risk | No | Unblock this node");
-  assertAnswers({ report: { problems: [problem({ stands: false })] } }, "Not entirely | Yes | Check this node");
-  assertAnswers({ nodes: listNodes({}, {}, {}, { stops: ["why"] }) }, "Not entirely | Yes | Unblock web4");
+  assertAnswers({ report: { faults: [fault("replication_blocked")] } }, "At risk | No | Check this node");
+  assertAnswers({ report: { faults: [fault("incomplete_tables")] } }, "At risk | No | Check this node");
+  assertAnswers({ report: { faults: [fault("degraded", "warning")] } }, "Not entirely | Yes | Check this node");
+  assertAnswers(
+    { nodes: listNodes({}, {}, {}, { faults: [fault("changes_set_aside")] }) },
+    "At risk | Yes | Check web4",
+  );
   assertAnswers({ nodes: listNodes({}, {}, {}, { state: "stopped" }) }, "Not entirely | Yes | Start web4");
   assertAnswers({ nodes: listNodes({}, {}, {}, { state: "stopped", pending: 0 }) }, "Not entirely | Yes | Start web4");
 });
 
-test("a failing site comes first, on whichever node, but a standby is no concern", () => {
-  const withProxy = (fields: object) => ({ proxy: fields as ExaminedStatus["proxy"] });
-  const doctor = buildFindings({ site_failing: [{}] }, DB);
-  for (const fields of [{ application: "down" }, { application: "hung" }, { application: "up", failing: "why" }]) {
-    assertAnswers({ report: { ...withProxy(fields), doctor } }, "Yes | No | Bring the site back");
-    assertAnswers({ report: { ...withProxy(fields), connected: false } }, "At risk | No | Bring the site back");
+test("a failing site comes first, on whichever node", () => {
+  const report = { faults: [fault("site_failing")], doctor: buildFindings({ site_failing: [{}] }, DB) };
+  assertAnswers({ report }, "Yes | No | Bring the site back");
+  assert.equal(decide({ report }).concerns.length, 1);
+  assertAnswers({ report: { ...report, connected: false } }, "At risk | No | Bring the site back");
+  assertAnswers({ nodes: listNodes({}, { faults: report.faults }, {}) }, "Yes | No | Bring the site back");
+});
+
+test("each code is one concern, even if this version does not know it or the doctor has failed", () => {
+  for (const code of [...Object.keys(FAULT_ADVICE), "newer", "constructor"]) {
+    const faults = [fault(code as Fault["code"])];
+    const { concerns } = decide({
+      report: { faults, doctor: undefined },
+      nodes: listNodes({ faults }, { faults }, {}),
+    });
+    assert.deepEqual(concerns.map(({ id }) => id), [code, "doctor"]);
+    assert.deepEqual([concerns[0]!.items, concerns[0]!.advice], [["this node: why", "web2: why"], "how"]);
   }
-  assertAnswers({ nodes: listNodes({}, { siteFailure: "why" }, {}) }, "Yes | No | Bring the site back");
-  assertAnswers({ report: withProxy({ application: "standby", failing: "why" }) }, "Yes | Yes | Nothing");
+});
+
+test("an offline device is a concern only if it is overdue or had a fault, and cannot become a broker", () => {
+  const device = { device: true, server: undefined, state: "silent", mayBeOffline: true } as const;
+  const withDevice = (fields: Partial<ListedNode>) => ({ nodes: listNodes({}, {}, {}, { ...device, ...fields }) });
+  assertAnswers(withDevice({ behind: { messages: 9, seconds: 9_000 } }), "Yes | Yes | Nothing");
+  assertAnswers(withDevice({ mayBeOffline: false }), "Not entirely | Yes | Check web4");
+  assertAnswers(withDevice({ faults: [fault("disk_full")] }), "At risk | Yes | Check web4");
+  assertAnswers({ nodes: listNodes({}, device, device), quorum: quorumOf("current") }, "Yes | No | Add a machine");
 });
 
 test("every other error of the doctor puts data at risk, and a remedy's command can be copied whole", () => {

@@ -22,6 +22,24 @@ test("a rebuilt node does not hide its offline predecessor", async () => {
   ]);
 });
 
+test("each node has its version, last contact and faults, and a pending count only while it runs", async () => {
+  const faults = [{ code: "disk_full", severity: "error", cause: "", remedy: "" }] as const;
+  const nodes = [
+    { ...listNode("a", "runs"), name: "a", version: '1"} 1\n\\', pending: 3, faults },
+    { ...listNode("b", "silent"), name: "b", version: "2", mayBeOffline: true, lastContact: "2026-01-31T12:00:00Z" },
+  ];
+  const { text } = await renderMetrics(undefined, { nodes, snapshots: [], storeUp: undefined, pendingSeconds: 0 });
+  assert.deepEqual(text.match(/^marmot_node_(?!up|behind).*/gm), [
+    'marmot_node_may_be_offline{node="a"} 0',
+    'marmot_node_may_be_offline{node="b"} 1',
+    'marmot_node_pending_changes{node="a"} 3',
+    'marmot_node_last_contact_timestamp_seconds{node="b"} 1769860800',
+    String.raw`marmot_node_info{node="a",version="1\"} 1\n\\"} 1`,
+    'marmot_node_info{node="b",version="2"} 1',
+    'marmot_node_fault{node="a",code="disk_full",severity="error"} 1',
+  ]);
+});
+
 test("the first scrape waits for a poll that a silent node delays", async () => {
   await using cluster = await memoryCluster();
   const node = await cluster.add("").start();
