@@ -1,6 +1,6 @@
 /** Follows the README and the tutorial. Network namespaces let their commands run as written, with the same ports. */
 import assert from "node:assert/strict";
-import { copyFileSync, readdirSync } from "node:fs";
+import { copyFileSync, readdirSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { DatabaseSync } from "node:sqlite";
 import { test, type TestContext } from "node:test";
@@ -9,6 +9,7 @@ import { waitUntil } from "../harness/cluster.ts";
 import { blocksOf, matchesShown, readDocument, readSection } from "../harness/documents.ts";
 import { type Machine, Machines } from "../harness/machines.ts";
 import type { Program } from "../harness/process.ts";
+import { quoteBlock } from "../harness/rehearsal/guide_steps.ts";
 import { PROJECT } from "../harness/runtime.ts";
 import { waitForConfirmations } from "../harness/sample_site.ts";
 import { haveProgram, skipTest } from "../harness/skip.ts";
@@ -136,19 +137,27 @@ test(
     if (!await canRun(context) || !await haveProgram(context, ["sqlite3", "--version"])) return;
     await using machines = await startMachines(2);
     const [server, device] = machines.all as [Machine, Machine];
-    const page = readPage(readDocument("docs/plain/offline.md"));
-    await using _server = await startNode(server, page.next());
-    await sendInvitation(server, device, page.next());
-    const [joining, write] = [page.next(), page.next()];
+    const guide = readDocument("docs/plain/offline.md").replace(/\/srv\/shop\/|\/mnt\/backup\//g, "./");
+    const quote = (text: string) => quoteBlock(guide, "sh", text);
+    writeFileSync(join(server.folder, "shop.toml"), quoteBlock(guide, "toml", "store"));
+    writeFileSync(join(device.folder, "shop.toml"), quoteBlock(guide, "toml", "never"));
+    // These machines have no systemd, so they run the service's command.
+    const service = "marmot --config shop.toml";
+    await using _server = await startNode(server, ["mkdir shop", quote("CREATE TABLE"), service]);
+    await sendInvitation(server, device, [quote("marmot invite")]);
+    const joining = [`export ${quoteBlock(guide, "ini", "JOIN")}`, service];
     await (await startNode(device, joining)).stop();
     await device.disconnect();
     await using offline = await device.spawn(...joining);
     await offline.waitFor(/capturing/);
-    await device.run(...write);
-    await server.run(...write, "marmot wait app.db");
+    await device.run(quote("generate_series"));
+    await server.run(quote("generate_series"), "marmot wait app.db");
     await device.reconnect();
-    assert.equal(await device.run(...page.next()), page.output());
-    assert.deepEqual([page.commands, page.outputs], [[], []]);
+    assert.equal(await device.run(quote("count(*)")), readPage(guide).output());
+    await waitUntil(
+      "the server lists a device",
+      async () => /"device": true/.test(await server.run(`${quote("marmot nodes")} --json`)),
+    );
   },
 );
 
