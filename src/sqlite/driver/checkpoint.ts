@@ -24,11 +24,9 @@ const POLL_INTERVAL_MS = 5;
 const SIZE_POLL_INTERVAL_MS = 50;
 /** A checkpoint waits this long after a commit of an open connection, of a closed one, and of remote changes. */
 const PAUSE_MS = { open: 3, closed: 20, apply: 50 };
-/**
- * While the application has a connection, this many written pages earn one checkpoint in a short pause. A burst of writes
- * is thus checkpointed as soon as it ends, whereas occasional small writes share a checkpoint.
- */
-const PAGES_PER_CREDIT = 100;
+/** Beside a connection, a short pause causes a checkpoint only after a burst of writes, or once small ones add up. */
+const BURST_PAGES_PER_SECOND = 50;
+const SHARED_PAGES = 100;
 /**
  * The first commit into an empty WAL waits for the disk, even if the application normally avoids syncing. Truncation is
  * therefore limited to once per interval, after an initial burst of `TRUNCATE_BURST`. Slow checkpoints indicate a busy
@@ -72,7 +70,8 @@ interface CheckpointOptions {
 export class WalCheckpointer {
   /** True if the last poll has found both pages in the WAL and another process's connection. */
   awaitsClose = false;
-  private credits = 0;
+  /** The pages that were written in about a second, as of the latest write. */
+  private rate = { at: -Infinity, pages: 0 };
   private isInherited: boolean;
   private readonly noopCheckpoint: Statement;
   private readonly passiveCheckpoint: Statement;
@@ -118,15 +117,17 @@ export class WalCheckpointer {
     const [pages, copied] = this.countPages();
     this.isInherited &&= pages > 0;
     if (pages !== this.pages || (this.awaitsClose && !isOpen)) this.retryAt = -Infinity;
-    const written = Math.max(0, pages < this.pages ? pages : pages - this.pages);
-    [this.pages, this.credits] = [pages, Math.min(TRUNCATE_BURST, this.credits + written / PAGES_PER_CREDIT)];
+    const written = pages < this.pages ? pages : pages - this.pages;
+    if (written > 0) this.rate = { at: now, pages: written + this.rate.pages * Math.exp((this.rate.at - now) / 1_000) };
+    this.pages = pages;
     this.awaitsClose = isOpen && pages > 0;
     if (pages <= 0) return Infinity;
     if (pages - copied >= CHECKPOINT_THRESHOLD_PAGES && now >= this.nextCheckpointAt) {
       return this.checkpointLargeWal(now);
     }
     const truncateAt = this.computeTruncationTime(last, isOpen);
-    const copyAt = pages === copied ? Infinity : isOpen && this.credits < 1 ? commit + SLOW_WRITE_DELAY_MS : commit;
+    const mayWait = isOpen && this.rate.pages < BURST_PAGES_PER_SECOND && pages - copied < SHARED_PAGES;
+    const copyAt = pages === copied ? Infinity : mayWait ? commit + SLOW_WRITE_DELAY_MS : commit;
     const dueAt = Math.max(allowedAt, this.retryAt, Math.min(copyAt, truncateAt));
     if (busy || now < dueAt) return Math.max(POLL_INTERVAL_MS, dueAt - now);
     return this.tryTruncate(now, commit, pages === copied, now >= truncateAt);
@@ -178,7 +179,6 @@ export class WalCheckpointer {
     if (!isCopied) {
       // Do the slow copying first, without a lock that blocks writers.
       this.copyPages();
-      this.credits = Math.max(0, this.credits - 1);
       const backoffMs = Math.min(MAX_RETRY_DELAY_MS, BACKOFF_FACTOR * (this.clock.now() - start));
       this.throttledUntil = Math.max(this.throttledUntil, start - TRUNCATE_BURST * TRUNCATE_INTERVAL_MS) +
         TRUNCATE_INTERVAL_MS + backoffMs;

@@ -34,6 +34,8 @@ test("a short pause after a burst leaves the WAL in place, but a backup that rep
   app.exec("UPDATE t SET v = zeroblob(500000)");
   fixture.hasConnections = true;
   fixture.stepAfter(IDLE_MS);
+  app.exec("INSERT INTO t VALUES ('the end of the burst')");
+  fixture.stepAfter(IDLE_MS);
   assert.ok(fixture.walBytes() > 0);
   renameSync(backup, app.path);
   await using restarted = await App.start(app.path);
