@@ -9,8 +9,8 @@ import type { NodeContext } from "./context.ts";
 /** The nodes' delays differ by up to `SPREAD_MS`, so that the first announcement makes the equal ones unnecessary. */
 const DELAY_MS = 20_000;
 const SPREAD_MS = 5_000;
-/** Announcements can be lost, so an idle cluster repeats them. */
-const REPEAT_MS = 300_000;
+/** Announcements can be lost, so an idle cluster repeats them, with pauses that double up to this. */
+const MAX_PAUSE_MS = 300_000;
 /** Nodes that differ keep announcing. One that has been silent for this long has stopped or was replaced. */
 const EXPIRY_MS = 60_000;
 const ANNOUNCEMENT = /^(\d+) (\d+) (\d+) (\w+) (.+)/;
@@ -28,6 +28,11 @@ export async function monitorHistory(broker: Broker, shard: number, context: His
   /** The last announcement of this node's history by any node, and the next one by this node. */
   let last: { sequence: number; at: number } | undefined;
   let next: typeof last;
+  let pauseMs = 0;
+  const noteAnnouncement = (sequence: number, at: number) => {
+    pauseMs = sequence === last?.sequence ? Math.min(2 * pauseMs + DELAY_MS, MAX_PAUSE_MS) : 0;
+    [last, next] = [{ sequence, at }, undefined];
+  };
   // After an interruption, the stream may have been restored.
   const reset = () => {
     heard.clear();
@@ -37,6 +42,8 @@ export async function monitorHistory(broker: Broker, shard: number, context: His
     messenger.subscribe(subject, (data) => {
       const [, sequence, since, hash, id, node] = ANNOUNCEMENT.exec(new TextDecoder().decode(data)) ?? [];
       if (node) heard.set(id!, { sequence: Number(sequence), since: Number(since), hash: Number(hash), node });
+      // A fork can stall this node, so that only the others can compare.
+      if (last !== undefined && Number(sequence) > last.sequence) last = undefined;
       wake();
     });
   const run = () => {
@@ -49,7 +56,7 @@ export async function monitorHistory(broker: Broker, shard: number, context: His
       const result = own.compare(sequence, since, hash);
       if (result === "different") differing.set(node, now);
       if (result !== "equal") last = undefined;
-      else if (sequence >= (next?.sequence ?? cursor)) [last, next] = [{ sequence, at: now }, undefined];
+      else if (sequence >= (next?.sequence ?? cursor)) noteAnnouncement(sequence, now);
     }
     const nodes = [...differing].filter(([, at]) => now - at < EXPIRY_MS).map(([node]) => node).join(", ");
     if (nodes === "") fork.clear();
@@ -57,9 +64,9 @@ export async function monitorHistory(broker: Broker, shard: number, context: His
     if (next !== undefined && now >= next.at) {
       const fields = [cursor, own.since, own.at(cursor), engine.nodeId, formatNodeName(context.place.dbPath)];
       messenger.publish(subject, Buffer.from(fields.join(" ")));
-      [last, next] = [{ sequence: cursor, at: now }, undefined];
+      noteAnnouncement(cursor, now);
     }
-    if (nodes === "" && last?.sequence === cursor && now - last.at < REPEAT_MS) return;
+    if (nodes === "" && last?.sequence === cursor && now - last.at < pauseMs) return;
     next ??= { sequence: cursor, at: now + DELAY_MS + parseInt(engine.nodeId.slice(0, 8), 16) % SPREAD_MS };
     return next.at - now;
   };

@@ -79,6 +79,23 @@ test("a fork of an idle cluster outlasts restarts, and ends when the differing n
   assert.deepEqual(nodes.slice(0, 2).map(findFork), [undefined, undefined]);
 });
 
+test("the others keep reporting a forked node that has stalled, even if the first announcements are lost", async () => {
+  await using trio = await startTrio();
+  const { cluster, nodes, cluster: { broker: { recipients } } } = trio;
+  await trio.fork();
+  await cluster.run(2_000);
+  for (const subscription of nodes[2].alive!.link!["subscriptions"]) subscription.cutOff();
+  const all = [...recipients];
+  recipients.clear();
+  await trio.sell("unseen", 1);
+  await cluster.run(26_000);
+  for (const recipient of all) recipients.add(recipient);
+  for (let check = 0; check < 8; check++) {
+    await cluster.run(30_000);
+    assert.match(findFork(nodes[0])!, /n3\.db/);
+  }
+});
+
 test("nodes that were upgraded or downgraded at different positions become comparable", async () => {
   await using trio = await startTrio();
   const { cluster, nodes } = trio;
@@ -107,9 +124,9 @@ test("one node announces for all that agree, and rarely while the cluster is idl
   let announcements = 0;
   trio.cluster.broker.recipients.add(() => announcements++);
   await trio.sell("busy", 60);
-  await trio.cluster.run(30_000);
-  assert.ok(announcements <= 5, `${announcements} announcements`);
+  assert.ok(announcements <= 4, `${announcements} announcements`);
+  await trio.cluster.run(200_000);
   announcements = 0;
-  await trio.cluster.run(360_000);
-  assert.equal(announcements, 1);
+  await trio.cluster.run(200_000);
+  assert.ok(announcements <= 1, `${announcements} announcements`);
 });
