@@ -8,23 +8,18 @@ import type { Broker } from "../core/broker_interface.ts";
 import { errorMessage } from "../core/errors.ts";
 import { supportsWatch } from "../core/registry_client.ts";
 import { timeUntilTick } from "../core/ticks.ts";
-import type { Replication } from "../replication/replication.ts";
 import { fold } from "../sqlite/driver/quote.ts";
 import { retryDatabase } from "../sqlite/driver/retry.ts";
 import { readParkedOrigins } from "../sqlite/metadata/parked_changes.ts";
 import { withDatabase } from "../state/data_directory.ts";
-import type { NodeContext } from "./context.ts";
+import type { RunningContext } from "./context.ts";
 
 const CHECK_INTERVAL_MS = 5_000;
 /** Each check polls all nodes, so checks become rarer while a table waits for a migration. */
 const MAX_CHECK_INTERVAL_MS = 300_000;
 
-interface Context extends Pick<NodeContext, "place" | "runtime" | "signal"> {
-  replication(): Replication;
-}
-
 /** Looks for abandoned tables until the signal is aborted. */
-export async function monitorAbandonedTables(broker: Broker, context: Context): Promise<void> {
+export async function monitorAbandonedTables(broker: Broker, context: RunningContext): Promise<void> {
   if (!supportsWatch(broker.registry)) return;
   const { runtime: { clock, log }, signal } = context;
   let intervalMs = CHECK_INTERVAL_MS;
@@ -40,7 +35,7 @@ export async function monitorAbandonedTables(broker: Broker, context: Context): 
 /** Runs one check. Returns false if no changes were waiting for a missing table. */
 async function discardAbandonedTables(
   broker: Pick<Broker, "registry" | "streams">,
-  context: Context,
+  context: RunningContext,
 ): Promise<boolean> {
   const { place: { dbPath }, runtime, signal } = context;
   const replication = context.replication();

@@ -5,10 +5,8 @@
 import type { Broker } from "../core/broker_interface.ts";
 import { DEFAULT_VERIFY_EVERY_MS } from "../core/defaults.ts";
 import { requestCommit } from "../state/commit_request.ts";
-import type { Replication } from "../replication/replication.ts";
 import { type ListedNode, listNodes, listNodesCached } from "../cluster/node_directory.ts";
 import { reportStopped, respondToStatusPolls, syncCursors } from "../cluster/status_poll.ts";
-import type { WakeSource } from "../core/task_runner.ts";
 import { removeAbandonedTempFiles } from "../snapshot/create.ts";
 import { expireTransfers } from "../snapshot/transfer/expiry.ts";
 import { serveStagedSnapshots } from "../snapshot/transfer/staged_snapshots.ts";
@@ -17,14 +15,13 @@ import { runBrokerCacheScheduler } from "../snapshot/broker_cache_scheduler.ts";
 import { readStatusFile } from "../state/status.ts";
 import { monitorAbandonedTables } from "./abandoned_tables.ts";
 import { observeBackup } from "./backup_observer.ts";
-import type { NodeContext } from "./context.ts";
+import type { RunningContext } from "./context.ts";
 import { monitorLocalMigrations } from "./local_migrations.ts";
 import { monitorRetention } from "./retention_monitor.ts";
 import type { Resync } from "./resync.ts";
 import { monitorStandstill } from "./standstill.ts";
 import { expireMessages } from "./stream_expiry.ts";
 import { runVerifyScheduler } from "./verify_scheduler.ts";
-import type { SiteLayout } from "../state/site_file.ts";
 import type { SnapshotContext, SnapshotPlan } from "../snapshot/scheduler.ts";
 import { monitorSplits } from "../cluster/splits.ts";
 import { monitorDamage } from "./damage_monitor.ts";
@@ -37,15 +34,7 @@ import { releaseHistory } from "./history_release.ts";
 const STOP_REPORT_TIMEOUT_MS = 200;
 const NO_QUORUM_MESSAGE = "broker cannot store messages; queuing changes locally";
 
-interface TaskContext extends NodeContext {
-  readonly site: SiteLayout;
-  /** Wakes a task after a commit by any process, or a change of the schema, a cursor or the connection. */
-  readonly activity: WakeSource;
-  /** Returns the replication loop of the current database session. */
-  replication(): Replication;
-}
-
-export interface BackupContext extends Omit<TaskContext, "replication">, Pick<SnapshotContext, "dbPath" | "status"> {
+export interface BackupContext extends Omit<RunningContext, "replication">, Pick<SnapshotContext, "dbPath" | "status"> {
   /** Resolves once the changes committed so far have been read back from the stream. */
   settled(): Promise<void>;
 }
@@ -74,7 +63,7 @@ export class BackgroundTasks {
   private readonly previousNodeId: string | undefined;
 
   /** Reads the previous node ID from the status file, so it must run before the node overwrites that file. */
-  constructor(private readonly plan: TaskSettings, private readonly context: TaskContext) {
+  constructor(private readonly plan: TaskSettings, private readonly context: RunningContext) {
     assertInvariant(plan.snapshots === undefined || plan.createBackup !== undefined, "a store has a backup");
     removeAbandonedTempFiles(context.place, true);
     this.previousNodeId = readStatusFile(context.place)?.id;

@@ -2,9 +2,8 @@
 import { Buffer } from "node:buffer";
 import type { Broker } from "../core/broker_interface.ts";
 import { runTask, type WakeSource } from "../core/task_runner.ts";
-import type { Replication } from "../replication/replication.ts";
 import { formatNodeName } from "../state/data_directory.ts";
-import type { NodeContext } from "./context.ts";
+import type { RunningContext } from "./context.ts";
 
 /** The nodes' delays differ by up to `SPREAD_MS`, so that the first announcement makes the equal ones unnecessary. */
 const DELAY_MS = 20_000;
@@ -15,9 +14,7 @@ const MAX_PAUSE_MS = 300_000;
 const EXPIRY_MS = 60_000;
 const ANNOUNCEMENT = /^(\d+) (\d+) (\d+) (\w+) (.+)/;
 
-type HistoryContext = NodeContext & { readonly activity: WakeSource; replication(): Replication };
-
-export async function monitorHistory(broker: Broker, shard: number, context: HistoryContext): Promise<void> {
+export async function monitorHistory(broker: Broker, shard: number, context: RunningContext): Promise<void> {
   const { messenger, streams: { [shard]: stream } } = broker;
   if (messenger === undefined) return;
   const [name, subject] = [stream!.name, `hash.${stream!.name}`];

@@ -7,11 +7,10 @@ import { formatCommand } from "../core/format.ts";
 import { jsonKey, supportsWatch } from "../core/registry_client.ts";
 import { CHANGED_PATHS_TABLE } from "../core/table_filter.ts";
 import { runTask, type WakeSource } from "../core/task_runner.ts";
-import type { Replication } from "../replication/replication.ts";
 import { computeMigrationDigest } from "../sqlite/copy/content_digest.ts";
 import { readUserVersion } from "../sqlite/ddl/user_version.ts";
 import { withDatabase } from "../state/data_directory.ts";
-import type { NodeContext } from "./context.ts";
+import type { RunningContext } from "./context.ts";
 
 /** The states through which the nodes have migrated, in the order in which the first node reached each. */
 const STATES_KEY = jsonKey<readonly MigratedState[]>("local-migrations", []);
@@ -25,13 +24,8 @@ interface MigratedState {
   readonly hasRows: boolean;
 }
 
-interface Context extends NodeContext {
-  readonly activity: WakeSource;
-  replication(): Replication;
-}
-
 /** Announces this node's migrations and follows those of the others, until the signal is aborted. */
-export async function monitorLocalMigrations(registry: Registry, context: Context): Promise<void> {
+export async function monitorLocalMigrations(registry: Registry, context: RunningContext): Promise<void> {
   // The database of --files has a `user_version`, but no application.
   const holdsUploads = context.replication().engine.installed.schema.tables.has(CHANGED_PATHS_TABLE);
   if (holdsUploads || !supportsWatch(registry)) return;
