@@ -11,7 +11,7 @@ import { type ApplyLimits, IDLE_LIMITS } from "./apply/throttle.ts";
 import type { LeasePriority } from "./apply/precedence.ts";
 import type { ShardQueues } from "./apply/shard_queues.ts";
 import { TableMapping } from "./apply/table_mapping.ts";
-import type { TablePlacement } from "../core/broker_interface.ts";
+import type { Messenger, TablePlacement } from "../core/broker_interface.ts";
 import { Capture, type ScanResult } from "./capture/capture.ts";
 import type { ChangeStream } from "../core/change_stream_interface.ts";
 import { RepairCoordinator } from "./repair/coordinator.ts";
@@ -429,7 +429,8 @@ export class Engine {
    * Creates a publisher for each shard's stream.
    * @param conflict called when another process publishes with this node's ID
    */
-  connect(streams: readonly ChangeStream[], conflict: (other: string) => void): void {
+  connect(streams: readonly ChangeStream[], conflict: (other: string) => void, messenger?: Messenger): void {
+    this.repairContext.messenger = messenger;
     const { nonce, clock, log, problems, wake } = this.options;
     this.publishers = streams.map((stream, shard) =>
       new Publisher({

@@ -314,7 +314,7 @@ export class Replication {
   /** Starts publishing to and subscribing to the broker's streams. */
   connect(broker: Broker): void {
     if (this.ended.signal.aborted) return;
-    this.engine.connect(broker.streams, (other) => this.options.conflict(`process ${other}`));
+    this.engine.connect(broker.streams, (other) => this.options.conflict(`process ${other}`), broker.messenger);
     this.schema.connect(broker.registry);
     this.connection.resolve();
     this.link.start(broker, this.engine, this.ended.signal);

@@ -44,6 +44,8 @@ export interface ChunkRequest extends ChunkFields {
    */
   readonly before: number;
   readonly buckets: readonly number[];
+  /** The subject for responses. Version 0.11 and earlier ignore it, and respond through the stream. */
+  readonly replyTo?: string | undefined;
 }
 
 /** One node's response to a ChunkRequest. */

@@ -1,13 +1,16 @@
 /**
- * Exchanges verification requests, responses and publish commands through the stream.
+ * Exchanges verification requests and publish commands through the stream. Responses go only to the requester.
  *
  * Each node reads the chunk right after it applies the request and before it applies the next message, so all nodes
  * compare the same stream position.
  */
 import { untilAborted } from "../../core/async.ts";
+import { unlessFailing } from "../../core/errors.ts";
+import { decodeFrame } from "../../wire/frame_codec.ts";
 import {
   type ChunkRequest,
   type ChunkResponse,
+  decodeVerifyMessage,
   encodeVerifyMessage,
   type PublishCommand,
   type VerifyMessage,
@@ -89,12 +92,19 @@ export class ChunkExchange {
   ): Promise<Responses> {
     const { promise, resolve } = Promise.withResolvers<Responses>();
     const initial = { responses: new Map(), attempts: 1, state: { kind: "unsent" } } as const;
-    const request: OutstandingRequest = { ...recipients, ...initial, shard, fields, done: resolve };
+    const replyTo = this.node.messenger && `verify.${this.node.newId()}`;
+    const request = { ...recipients, ...initial, shard, fields: { ...fields, replyTo }, done: resolve };
+    const unsubscribe = this.node.messenger?.subscribe(`${replyTo}.*`, (frame, subject) => {
+      // A damaged response counts as lost.
+      const message = unlessFailing(() => decodeVerifyMessage(decodeFrame(frame!)[0]!.changes[0]!));
+      if (message?.kind === "answer") this.handleMessage(shard, subject.split(".").at(-1)!, message);
+    });
     this.outstanding.add(request);
     this.wake();
     try {
       return await untilAborted(promise, signal);
     } finally {
+      unsubscribe?.();
       this.outstanding.delete(request);
     }
   }
@@ -126,8 +136,15 @@ export class ChunkExchange {
       if (request !== undefined) this.handleOwnRequest(request, message);
     } else if (isCaughtUp && this.outbox.length < MAX_QUEUED_MESSAGES) {
       const response = buildChunkResponse(shard, message, node);
-      if (response !== undefined) this.outbox.push({ shard, message: response });
+      if (response !== undefined) this.respond(shard, message, response);
     }
+  }
+
+  /** Uses the stream, which every node reads, only if the response cannot be sent directly. */
+  private respond(shard: number, { replyTo }: ChunkRequest, message: ChunkResponse): void {
+    const [{ messenger, nodeId }, frame] = [this.node, encodeVerifyMessage(message)];
+    const isDirect = replyTo !== undefined && frame.length <= (messenger?.maxPayload ?? Infinity);
+    if (!isDirect || !messenger?.publish(`${replyTo}.${nodeId}`, frame)) this.outbox.push({ shard, message });
   }
 
   /** Performs one unit of work. Returns the time until the next call is due, in milliseconds. */

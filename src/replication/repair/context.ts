@@ -1,7 +1,7 @@
 /** Provides the operations that gap repair and verification need from the local node. */
 import type { Applier } from "../apply/applier.ts";
 import type { TableMapping } from "../apply/table_mapping.ts";
-import type { TablePlacement } from "../../core/broker_interface.ts";
+import type { Messenger, TablePlacement } from "../../core/broker_interface.ts";
 import type { Capture } from "../capture/capture.ts";
 import type { Database } from "../../core/database_interface.ts";
 import type { Clock, Random } from "../../core/runtime_interface.ts";
@@ -62,6 +62,8 @@ export interface EngineComponents {
 
 /** The local node as seen by repair and verification. Table names are case-folded unless they come from a shape. */
 export class RepairContext {
+  messenger: Messenger | undefined;
+
   constructor(
     private readonly components: EngineComponents,
     private readonly options: {

@@ -23,7 +23,7 @@ const STEADY_CHUNKS_AFTER_CUT = 20;
 const CHUNK_INTERVAL_MS = 50;
 /** Limits the pause after a slow chunk, which has usually waited for a node or the broker instead of reading. */
 const MAX_REST_MS = 10_000;
-/** Limits concurrent chunks. Every node receives every response, and on a slow link they delay replication. */
+/** Limits concurrent chunks. On a slow link, their responses delay replication. */
 const MAX_AWAITED_RESPONSES = 32;
 /** The maximum number of keys in one row check or publish command. */
 const MAX_KEYS_PER_MESSAGE = 100;
