@@ -1,6 +1,6 @@
 /**
  * Forgets the ephemeral nodes that have vanished, and takes back the ID partitions of the nodes that are no longer in
- * the directory. Every running node does this.
+ * the directory. Every running node does this except devices, whose copy of the directory may be old.
  */
 import type { Broker } from "../core/broker_interface.ts";
 import { supportsWatch } from "../core/registry_client.ts";
@@ -35,7 +35,7 @@ export async function removeAbsentNodes(
   context: AbsenceContext,
 ): Promise<void> {
   const { registry, streams } = broker;
-  if (!supportsWatch(registry) || registry.isLeased === undefined) return;
+  if (registry.isDevice || !supportsWatch(registry) || registry.isLeased === undefined) return;
   const { clock } = context.runtime;
   let absences = new Map<string, Absence>();
   const run = async () => {

@@ -47,7 +47,8 @@ export async function monitorRedundancy(
     const obstacle = replicas.length === 1 ? await broker.readClusterObstacle?.() : undefined;
     if (obstacle === undefined) single.clear();
     else single.raise(`no broker cluster has formed: ${obstacle}`, {}, "single_broker");
-    return judgeRedundancy(replicas, nodes);
+    // A device's copy of the directory is too old to show which nodes run.
+    return judgeRedundancy(replicas, registry.isDevice ? nodes.map((node) => ({ ...node, call: "" })) : nodes);
   };
   const run = async () => {
     try {

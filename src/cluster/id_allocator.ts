@@ -15,8 +15,8 @@ import {
 } from "../sqlite/metadata/id_partitions.ts";
 import { chooseConsecutiveLimit } from "../sqlite/metadata/id_blocks.ts";
 import type { ClusterSettings } from "../sqlite/metadata/restored_settings.ts";
-import { Alarm, sleepUntilWoken } from "../core/async.ts";
-import { jsonKey, supportsKeys, supportsWatch } from "../core/registry_client.ts";
+import { Notifier, runTask } from "../core/task_runner.ts";
+import { jsonKey, REFRESH_KEY, supportsKeys, supportsWatch } from "../core/registry_client.ts";
 import {
   addHolder,
   addMargin,
@@ -30,7 +30,7 @@ import {
 } from "./partition_map.ts";
 
 const PARTITIONS_KEY = jsonKey<PartitionMap | undefined>("lanes", undefined);
-/** Poll interval after a failure, or if the registry cannot be watched. */
+/** Poll interval if the registry cannot be watched. */
 const POLL_INTERVAL_MS = 1_000;
 /** Poll interval otherwise. A custom registry may lose notifications. */
 const IDLE_POLL_INTERVAL_MS = 10_000;
@@ -68,7 +68,7 @@ export class IdAllocator {
   private holder: PartitionHolder | undefined;
   private registry: Registry | undefined;
   private unsubscribe: (() => void) | undefined;
-  private readonly changed = new Alarm();
+  private readonly changed = new Notifier();
   private running: Promise<void> | undefined;
 
   /**
@@ -120,12 +120,14 @@ export class IdAllocator {
       signal: this.signal,
     });
     if (assignment === undefined) {
-      this.runtime.log.warn(
-        "no ID partition available; row IDs may collide with other nodes until one is assigned",
-        {},
-      );
+      this.runtime.log.warn("no ID partition available; row IDs may collide with other nodes until one is assigned");
     } else await this.adopt(holder, assignment);
-    this.running ??= this.runMaintenance();
+    this.running ??= runTask({
+      name: "check the ID partition",
+      wakeOn: [this.changed.subscribe],
+      intervalMs: supportsWatch(registry) ? IDLE_POLL_INTERVAL_MS : POLL_INTERVAL_MS,
+      run: () => this.checkPartitions(this.registry!, this.holder!),
+    }, { runtime: this.runtime, signal: this.signal }).then(() => this.unsubscribe?.());
   }
 
   /** A node whose join fails retries on a new connection, and the previous one is then closed. */
@@ -133,7 +135,7 @@ export class IdAllocator {
     if (registry === this.registry) return;
     this.unsubscribe?.();
     this.registry = registry;
-    this.unsubscribe = PARTITIONS_KEY.watch(registry, () => this.changed.ring());
+    this.unsubscribe = PARTITIONS_KEY.watch(registry, () => this.changed.notify());
   }
 
   private async adopt(holder: PartitionHolder, assignment: PartitionAssignment): Promise<void> {
@@ -143,29 +145,8 @@ export class IdAllocator {
       this.signal.throwIfAborted();
       holder.useIdPartition(partition, floor);
     });
-    this.runtime.log.debug("ID partition assigned", {
-      place: partition.place,
-      of: partition.of,
-      block: partition.block,
-    });
-  }
-
-  private async runMaintenance(): Promise<void> {
-    const { clock, log } = this.runtime;
-    let changed = this.changed.next();
-    for (let intervalMs = POLL_INTERVAL_MS; !this.signal.aborted;) {
-      try {
-        await sleepUntilWoken(changed, (stop) => clock.sleep(intervalMs, AbortSignal.any([stop, this.signal])));
-        changed = this.changed.next();
-        intervalMs = POLL_INTERVAL_MS;
-        const registry = this.registry!;
-        await this.checkPartitions(registry, this.holder!);
-        if (supportsWatch(registry)) intervalMs = IDLE_POLL_INTERVAL_MS;
-      } catch (error) {
-        if (!this.signal.aborted) log.debug("ID partition check failed; will retry", { error: String(error) });
-      }
-    }
-    this.unsubscribe?.();
+    const { place, of, block } = partition;
+    this.runtime.log.debug("ID partition assigned", { place, of, block });
   }
 
   /** Adopts the partition that this node should have. Its former blocks are freed once they are no longer in use. */
@@ -215,6 +196,7 @@ export async function releasePartition(
 /** Makes all nodes assign only higher IDs than these. */
 export async function raiseFloors(registry: Registry, highest: HighestIds): Promise<void> {
   await PARTITIONS_KEY.update(registry, (map) => map && mapFloors(map, (floor) => mergeFloors(floor, highest)));
+  await REFRESH_KEY.set(registry, PARTITIONS_KEY.name);
 }
 
 function mapFloors(map: PartitionMap, change: (floor?: HighestIds) => HighestIds): PartitionMap {
@@ -234,8 +216,8 @@ export async function transferPartition(registry: Registry, from: string, to: st
 interface ClaimRequest {
   readonly name: string;
   /** The name under which the database's current partition is registered. */
-  readonly previousName: string | undefined;
-  readonly block: number | undefined;
+  readonly previousName?: string | undefined;
+  readonly block?: number | undefined;
   readonly formerBlock?: number | undefined;
   readonly reserveSlot?: number | undefined;
   /** The node's partition in a registry that was lost together with other nodes. */
@@ -301,7 +283,7 @@ export async function enlargeBlocks(registry: Registry, block: number, highestId
     const raiseFloor = (floor?: HighestIds) => addMargin(partitions, mergeFloors(floor, highestIds), RESIZE_GAP);
     return { ...mapFloors(partitions, raiseFloor), block, formerBlocks: [...formerBlocks, partitions.block] };
   });
-  if (stored?.block === block) return;
+  if (stored?.block === block) return await REFRESH_KEY.set(registry, PARTITIONS_KEY.name);
   const reason = stored === undefined
     ? `no node has joined the cluster yet. Start the first one with --id-block ${block}`
     : `the cluster's blocks have ${stored.block} IDs, and can only grow`;
@@ -319,15 +301,7 @@ export function allocateClonePartition(
   signal: AbortSignal,
 ): Promise<PartitionAssignment | undefined> {
   if (!supportsKeys(registry)) return Promise.resolve(undefined);
-  const name = CLONE_PREFIX + token;
-  return claimPartition(registry, {
-    name,
-    previousName: undefined,
-    block: undefined,
-    floor: () => ({}),
-    runtime,
-    signal,
-  });
+  return claimPartition(registry, { name: CLONE_PREFIX + token, floor: () => ({}), runtime, signal });
 }
 
 /** Installs a partition in a database on which Marmot is not yet running. Does nothing without AUTOINCREMENT tables. */

@@ -9,6 +9,7 @@ import type { LastAccepted } from "../wire/acceptance.ts";
 import { OriginMap } from "../wire/origin_map.ts";
 import { readNodeReports } from "./node_directory.ts";
 import { listNodesWithout, VERSION_5_FEATURE } from "./node_report.ts";
+import { readLatestReport } from "./status_poll.ts";
 
 /** `isSupported` repeats a failed or negative check at most this often. */
 const RECHECK_INTERVAL_MS = 5_000;
@@ -56,6 +57,7 @@ export class MessageVersionCheck {
    */
   async listOldNodes(): Promise<string[] | undefined> {
     const [registry, processes, ownId] = [this.options.registry(), this.describeProcesses(), this.options.nodeId()];
+    if (registry?.isDevice && await this.doNewProcessesSupport(registry)) this.checkedProcesses = processes;
     if (processes === this.checkedProcesses) return [];
     if (registry === undefined) return undefined;
     const origins = [...this.options.origins().keys()];
@@ -67,6 +69,15 @@ export class MessageVersionCheck {
     if (old.length === 0) this.checkedProcesses = processes;
     else this.lastRefusalAt = this.options.runtime.clock.now();
     return old;
+  }
+
+  /** Reads only the reports of the nodes that have started since the last positive check. */
+  private async doNewProcessesSupport(registry: Registry): Promise<boolean> {
+    if (this.checkedProcesses === undefined) return false;
+    const started = [...this.options.origins()].filter(([, { nonce }]) => !this.checkedProcesses!.includes(nonce));
+    const ids = started.map(([id]) => id).filter((id) => id !== this.options.nodeId());
+    const reports = await Promise.all(ids.map((id) => readLatestReport(registry, id)));
+    return reports.every((report) => report?.features?.includes(this.feature) && report.call !== null);
   }
 
   private describeProcesses(): string {

@@ -197,7 +197,7 @@ export async function markIfAlone(
 ): Promise<void> {
   if (!supportsWatch(registry)) return;
   const run = async () => {
-    const isAlone = (await NODES_KEY.get(registry)).every(({ id }) => id === node.id);
+    const isAlone = (await NODES_KEY.getWatched(registry)).every(({ id }) => id === node.id);
     setAlone(`${node.dbPath}-marmot`, isAlone);
     await node.recordPeers(!isAlone);
   };

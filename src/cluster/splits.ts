@@ -8,6 +8,8 @@ import { NODES_KEY } from "./status_poll.ts";
 import type { VersionVector } from "./version_vector.ts";
 
 const POLL_INTERVAL_MS = 1_000;
+/** A device may not be notified that the other node has been forgotten. */
+const RECHECK_INTERVAL_MS = 600_000;
 
 /** Records that a node publishes lost changes again. Times are the broker's, in milliseconds since the Unix epoch. */
 export interface Republication {
@@ -58,12 +60,12 @@ export async function monitorSplits(registry: Registry, context: SplitContext): 
   const split = context.problems.condition({ subject: "broker", message: "the cluster is split", level: "warn" });
   const run = async () => {
     const [{ nodes }, id] = [await SPLITS_KEY.getWatched(registry), context.nodeId()];
-    const members = nodes.length === 0 ? [] : await NODES_KEY.getWatched(registry);
+    const members = nodes.length === 0 ? [] : await NODES_KEY.get(registry);
     const names = members.filter((node) => node.id !== id && nodes.includes(node.id)).map(({ name }) => name);
     const remedy = "Run `marmot status` there, or `marmot forget` a node that is gone";
     if (names.length === 0) split.clear();
     else split.raise(`it has lost changes that only ${names.join(", ")} has. ${remedy}`, {}, "cluster_split");
-    if (!nodes.includes(id)) return;
+    if (!nodes.includes(id)) return names.length > 0 ? RECHECK_INTERVAL_MS : undefined;
     if (!await context.hasRejoined()) return POLL_INTERVAL_MS;
     await SPLITS_KEY.update(registry, (all) => ({
       nodes: all.nodes.filter((other) => other !== id),

@@ -103,6 +103,7 @@ export async function respondToStatusPolls(registry: Registry, node: RespondingN
   }, node);
   if (!supportsDirectPolls(registry)) return await registering;
   let pollId = "";
+  let lastReport: NodeReport | undefined;
   let sent = "";
   /** A device reports whenever this changes. A failed report is not repeated, because a reconnection sends one. */
   const summarize = (status = node.status()) => {
@@ -119,6 +120,9 @@ export async function respondToStatusPolls(registry: Registry, node: RespondingN
       wake();
     });
   const run = async () => {
+    // A device avoids reading the directory. Whatever removes its entry also removes its last report.
+    const last = registry.isDevice && lastReport;
+    if (last && ((await readLatestReport(registry, last.id))?.time ?? "") < last.time) entry.requestUpdate();
     const isAwaited = pollId.startsWith(WAITING_POLL_PREFIX);
     if (isAwaited) node.onAwaited?.();
     const durable = await syncCursors(node, SYNC_TIMEOUT_MS);
@@ -129,6 +133,7 @@ export async function respondToStatusPolls(registry: Registry, node: RespondingN
     // A power failure must not take back the cursors on which the command relies.
     if (isAwaited) await makeCursorsDurable(node);
     await registry.put(getReportKey(report.id).name, JSON.stringify(report));
+    lastReport = report;
   };
   const isDevice = node.status().mayBeOffline !== undefined;
   const wakeOn = [REQUEST_KEY_NAME, ...isDevice ? [] : [SERVERS_KEY_NAME]].map(watch);
@@ -157,7 +162,7 @@ class DirectoryEntry {
     this.wake = wake;
     const stopWatching = ROLL_CALL_KEY.watch(registry, wake);
     const stopListening = registry.onWrite?.(ROLL_CALL_KEY.name, (call) => {
-      if (call === undefined) this.requestUpdate();
+      if (call === undefined) this.checkAgainst("");
       else this.isCalled ||= !call.endsWith(ACCOMPANYING_SUFFIX);
     });
     return () => {
@@ -168,14 +173,14 @@ class DirectoryEntry {
 
   /** Updates the entry if the directory has different nodes now. It may have been lost with the registry. */
   checkAgainst(digest: string): void {
-    if (digest !== this.stored?.digest) this.requestUpdate();
+    if (!this.registry.isDevice && digest !== this.stored?.digest) this.requestUpdate();
   }
 
   checkIdentity(report: NodeReport): void {
     if (this.stored !== undefined && !hasSameIdentity(report, this.stored.report)) this.requestUpdate();
   }
 
-  private requestUpdate(): void {
+  requestUpdate(): void {
     this.isUpdateDue = true;
     this.wake();
   }
@@ -183,7 +188,8 @@ class DirectoryEntry {
   async update(): Promise<void> {
     const { registry, formerIds } = this;
     const call = await ROLL_CALL_KEY.get(registry) ?? "";
-    const isCalled = this.isCalled || !supportsDirectPolls(registry) || !call.endsWith(ACCOMPANYING_SUFFIX);
+    const isUnanswered = call !== this.stored?.report.call && !call.endsWith(ACCOMPANYING_SUFFIX);
+    const isCalled = this.isCalled || !supportsDirectPolls(registry) || isUnanswered;
     if (!isCalled && !this.isUpdateDue && this.stored !== undefined) return;
     [this.isCalled, this.isUpdateDue, this.stored] = [false, false, undefined];
     const report = createReport(registry, this.node, call);

@@ -5,9 +5,8 @@
 import { isDeepStrictEqual } from "node:util";
 import { sleepUntilWoken } from "../core/async.ts";
 import type { Registry } from "../core/broker_interface.ts";
-import { jsonKey } from "../core/registry_client.ts";
+import { jsonKey, REFRESH_KEY } from "../core/registry_client.ts";
 import { isExcludedByUser, recordsMigrations, type TablePatterns } from "../core/table_filter.ts";
-import { readNodeReports } from "./node_directory.ts";
 import type { SettingsFollower } from "./settings_follower.ts";
 import { NODES_KEY } from "./status_poll.ts";
 
@@ -97,7 +96,7 @@ async function sharePatterns(
   prunes: boolean,
 ): Promise<(TablePatterns & { readonly name: string })[]> {
   if (own.include.length + own.exclude.length === 0 && await PATTERNS_KEY.getWatched(registry) === undefined) return [];
-  const reports = await readNodeReports(registry);
+  const reports = await (prunes ? NODES_KEY.get(registry) : NODES_KEY.getWatched(registry));
   const shared = await PATTERNS_KEY.update(registry, ({ nodes, changed } = { nodes: {}, changed: {} }) => {
     if (isDeepStrictEqual(nodes[nodeId], own)) return undefined;
     const previous = nodes[nodeId] ?? { ...own, ...changed };
@@ -108,5 +107,6 @@ async function sharePatterns(
       changed: { ...changed, ...Object.fromEntries(names.map((name) => [name, own[name]])) },
     };
   });
+  if (isFirst && prunes) await REFRESH_KEY.set(registry, PATTERNS_KEY.name);
   return reports.flatMap(({ id, name }) => shared?.nodes[id] ? [{ ...shared.nodes[id], name }] : []);
 }

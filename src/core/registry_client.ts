@@ -76,6 +76,9 @@ export class RegistryKey<T> {
   }
 }
 
+/** Written after an urgent change to a list of all nodes, which devices would otherwise read only after a pause. */
+export const REFRESH_KEY: RegistryKey<string | undefined> = textKey("refresh");
+
 /** Defines a key whose value is JSON. While the key is absent, it reads as `fallback`. */
 export function jsonKey<T>(name: string, fallback: T): RegistryKey<T> {
   return new RegistryKey<T>(name, (text) => text === undefined ? fallback : JSON.parse(text), JSON.stringify);

@@ -2,7 +2,7 @@
 import type { JetStreamManager, StreamConfig, StreamInfo } from "@nats-io/jetstream";
 import type { BrokerDisk } from "../core/broker_interface.ts";
 import type { Log } from "../core/runtime_interface.ts";
-import { wrapJetStreamError } from "./errors.ts";
+import { failTo } from "./errors.ts";
 import { buildResumeUpdate } from "./stream_pause.ts";
 
 /** Stream metadata: the limit that was derived from a disk, and the server that has this disk. */
@@ -41,9 +41,8 @@ export async function fitRetention(
     const maxBytes = nextLimit(stream, retentionBytes, availableBytes, server);
     if (maxBytes === config.max_bytes) continue;
     const metadata = { ...config.metadata, [LIMIT_KEY]: String(maxBytes), [SERVER_KEY]: server };
-    await manager.streams.update(config.name, { max_bytes: maxBytes, metadata }).catch((error) => {
-      throw wrapJetStreamError(`update the stream ${config.name}`, error);
-    });
+    await manager.streams.update(config.name, { max_bytes: maxBytes, metadata })
+      .catch(failTo(`update the stream ${config.name}`));
     const fields = { stream: config.name, maxBytes, previous: config.max_bytes, freeBytes };
     if (state.bytes > maxBytes) log.warn("disk space is low; dropped the oldest changes from the stream", fields);
     else log.info("adjusted stream retention to the free disk space", fields);

@@ -253,3 +253,7 @@ export function isWithoutResponders(error: unknown): error is Error {
   return error instanceof Error && error.name === "JetStreamNotEnabled" &&
     error.cause instanceof errors.RequestError && error.cause.isNoResponders();
 }
+
+export function failTo(action: string): (error: unknown) => Promise<never> {
+  return (error) => Promise.reject(wrapJetStreamError(action, error));
+}

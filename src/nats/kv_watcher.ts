@@ -3,20 +3,34 @@
  * avoids a JetStream consumer, but loses messages while the brokers cannot reach each other. One periodic request for
  * all keys finds those changes, so that an idle node need not poll each key.
  */
+import { clearTimeout, setTimeout } from "node:timers";
 import { setTimeout as sleep } from "node:timers/promises";
 import { errorMessage } from "../core/errors.ts";
+import { REFRESH_KEY } from "../core/registry_client.ts";
 import { EXPECTED_REVISION_HEADER, type KvEntry, type KvStore } from "./kv_store.ts";
 
 /** Initial poll delay, which doubles after each attempt. A cluster normally commits a change within milliseconds. */
 const COMMIT_POLL_INTERVAL_MS = 5;
 const COMMIT_TIMEOUT_MS = 2_000;
-export const SWEEP_INTERVAL_MS = 30_000;
+const SWEEP_INTERVAL_MS = 30_000;
+const DEVICE_SWEEP_INTERVAL_MS = 1_800_000;
 /** Notifications are also lost just after connecting, until the subscriptions have reached the other brokers. */
 const FIRST_SWEEP_DELAY_MS = 5_000;
+/**
+ * These values grow with the cluster, and change whenever a node joins. After a change, a device stops listening for a
+ * time in proportion to their size, which bounds its traffic. It pauses the directory after a read too.
+ */
+const LIST_PAUSES = new Map([
+  ["lanes", { minBytes: 500, msPerByte: 20 }],
+  ["table-patterns", { minBytes: 500, msPerByte: 20 }],
+  ["nodes", { minBytes: 4_000, msPerByte: 1_000 }],
+]);
+const MAX_PAUSE_MS = 86_400_000;
 
 interface WatchedKey {
   readonly listeners: Set<() => void>;
-  readonly unsubscribe: () => void;
+  unsubscribe?: () => void;
+  isPaused?: boolean;
   /** The latest revision of which the listeners have been notified. */
   revision: number;
   cached: Promise<KvEntry> | undefined;
@@ -30,21 +44,25 @@ export class KvWatcher {
   constructor(
     private readonly store: KvStore,
     private sweptRevision: number,
-    private readonly sweepIntervalMs: number,
+    private readonly sweepIntervalMs: number = store.link.isDevice ? DEVICE_SWEEP_INTERVAL_MS : SWEEP_INTERVAL_MS,
   ) {
     const { link } = store;
     this.#scheduleSweep(FIRST_SWEEP_DELAY_MS);
     link.onChange((connected) => {
       this.#scheduleSweep(FIRST_SWEEP_DELAY_MS);
-      for (const watched of this.#keys.values()) watched.cached = undefined;
-      if (connected) this.#notifyAll();
+      for (const watched of this.#listFollowed()) watched.cached = undefined;
+      if (connected) this.#notifyAll(this.#listFollowed());
     });
+    if (link.isDevice) this.watch(REFRESH_KEY.name, () => this.#notifyAll(this.#listFollowed([...LIST_PAUSES.keys()])));
     store.onOwnWrite = (key) => {
       const [watched, swept] = [this.#keys.get(key), this.sweptRevision];
       if (watched !== undefined) watched.cached = undefined;
       return (revision) => {
         if (watched !== undefined) watched.cached = undefined;
-        if (revision <= swept) this.#startOver();
+        if (revision > swept) return;
+        // The bucket has been recreated or restored from an older copy, so its revisions start again.
+        this.sweptRevision = 0;
+        this.#notifyAll();
       };
     };
   }
@@ -56,7 +74,7 @@ export class KvWatcher {
     watched.listeners.add(own);
     return () => {
       if (!watched.listeners.delete(own) || watched.listeners.size > 0) return;
-      watched.unsubscribe();
+      watched.unsubscribe?.();
       this.#keys.delete(key);
     };
   }
@@ -66,20 +84,47 @@ export class KvWatcher {
     const watched = this.#keys.get(key);
     // Sweeps do not cover keys that contain a dot.
     if (watched === undefined || key.includes(".")) return this.store.get(key);
-    return watched.cached ??= this.store.get(key).catch((error) => {
+    return watched.cached ??= this.store.get(key).then((entry) => {
+      if (key === "nodes") this.#pause(key, entry.text?.length ?? 0);
+      return entry;
+    }, (error) => {
       watched.cached = undefined;
       throw error;
     });
   }
 
+  /** Updates the cache of a paused key with an entry that has just been read or written. */
+  remember(key: string, entry: KvEntry): void {
+    const watched = this.#keys.get(key);
+    if (watched?.isPaused) watched.cached = Promise.resolve(entry);
+  }
+
+  /** Leaves out a paused directory, which is too large to read after every interruption. */
+  #listFollowed(keys = [...this.#keys.keys()]): WatchedKey[] {
+    const followed = keys.filter((key) => key !== "nodes" || !this.#keys.get(key)?.isPaused);
+    return followed.flatMap((key) => this.#keys.get(key) ?? []);
+  }
+
+  #pause(key: string, bytes: number): void {
+    const [watched, rule] = [this.#keys.get(key), LIST_PAUSES.get(key)];
+    if (!this.store.link.isDevice || watched === undefined || rule === undefined || bytes < rule.minBytes) return;
+    watched.unsubscribe?.();
+    // Devices that resumed together would compete to update the key.
+    const pauseMs = Math.min(MAX_PAUSE_MS, bytes * rule.msPerByte) * (0.5 + Math.random());
+    const timer = setTimeout(() => this.#notify(this.#subscribe(key), 0), pauseMs).unref();
+    [watched.isPaused, watched.unsubscribe] = [true, () => clearTimeout(timer)];
+  }
+
   #subscribe(key: string): WatchedKey {
-    const unsubscribe = this.store.subscribe(key, ({ headers }) => {
+    const watched: WatchedKey = this.#keys.get(key) ?? { listeners: new Set(), revision: 0, cached: undefined };
+    watched.isPaused = false;
+    watched.unsubscribe = this.store.subscribe(key, ({ headers, data }) => {
+      this.#pause(key, data.length);
       watched.cached = undefined;
       // After an error, the listeners read the key themselves and encounter it there.
       void this.#waitForCommit(key, Number(headers?.get(EXPECTED_REVISION_HEADER) || 0)).catch(() => 0)
         .then((revision) => this.#notify(watched, revision));
     });
-    const watched: WatchedKey = { listeners: new Set(), unsubscribe, revision: 0, cached: undefined };
     this.#keys.set(key, watched);
     return watched;
   }
@@ -99,14 +144,8 @@ export class KvWatcher {
     for (const listener of [...watched.listeners]) listener();
   }
 
-  #notifyAll(): void {
-    for (const watched of [...this.#keys.values()]) this.#notify(watched, 0);
-  }
-
-  /** The bucket has been recreated or restored from an older copy, so its revisions start again. */
-  #startOver(): void {
-    this.sweptRevision = 0;
-    this.#notifyAll();
+  #notifyAll(keys = [...this.#keys.values()]): void {
+    for (const watched of keys) this.#notify(watched, 0);
   }
 
   #scheduleSweep(delayMs: number): void {
@@ -115,9 +154,17 @@ export class KvWatcher {
     this.#timer = setTimeout(() => void this.#sweep(), Math.min(delayMs, this.sweepIntervalMs));
   }
 
+  /** A response includes the value, so a device asks only for the keys that it needs. */
+  async #sweepKey(key: string, watched: WatchedKey): Promise<void> {
+    if (LIST_PAUSES.has(key) || key.includes(".")) return;
+    const next = await this.store.findNextWrite(key, Math.max(watched.revision, this.sweptRevision));
+    if (next !== undefined) this.#notify(watched, next.revision);
+  }
+
   /** Visits the keys that were written since the last sweep. Keys that change often have a dot, which excludes them. */
   async #sweep(): Promise<void> {
     try {
+      if (this.store.link.isDevice) return void await Promise.all([...this.#keys].map((key) => this.#sweepKey(...key)));
       while (this.#keys.size > 0) {
         const after = this.sweptRevision;
         const next = await this.store.findNextWrite("*", after);
@@ -127,7 +174,7 @@ export class KvWatcher {
         if (watched !== undefined && watched.revision !== next.revision) this.#notify(watched, next.revision);
       }
     } catch (error) {
-      for (const watched of this.#keys.values()) watched.cached = undefined;
+      for (const watched of this.#listFollowed()) watched.cached = undefined;
       this.store.link.log.debug("failed to check the registry for changes; will retry", { error: errorMessage(error) });
     } finally {
       this.#scheduleSweep(this.sweepIntervalMs);

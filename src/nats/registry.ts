@@ -8,9 +8,9 @@ import { DEFAULT_REPLICAS } from "../core/defaults.ts";
 import { EXIT, MarmotError, unlessFailing } from "../core/errors.ts";
 import type { Log } from "../core/runtime_interface.ts";
 import type { NatsLink } from "./connection.ts";
-import { JETSTREAM, jetStreamCode, wrapJetStreamError } from "./errors.ts";
+import { failTo, JETSTREAM, jetStreamCode, wrapJetStreamError } from "./errors.ts";
 import { KvStore } from "./kv_store.ts";
-import { KvWatcher, SWEEP_INTERVAL_MS } from "./kv_watcher.ts";
+import { KvWatcher } from "./kv_watcher.ts";
 import { acquireLease, DEVICE_LEASE_TIMES, LEASE_TIMES, type LeaseTimes } from "./lease.ts";
 import { findStream } from "./stream_setup.ts";
 import { BROKERS_KEY_NAME, parseReplicaCount } from "./replica_count.ts";
@@ -64,7 +64,7 @@ export async function openRegistry(
     const found = existing ?? await link.request(() => createBucket(kvm, bucket, options)).then(lookUp);
     const wanted = resolveReplicaCount(found?.brokers, options, log);
     const replicas = await reconcileBucket(manager, bucket, found?.info, { ...options, replicas: wanted }, log);
-    const watcher = new KvWatcher(store, found?.info.state.last_seq ?? 0, options.sweepIntervalMs ?? SWEEP_INTERVAL_MS);
+    const watcher = new KvWatcher(store, found?.info.state.last_seq ?? 0, options.sweepIntervalMs);
     return new KvRegistry(store, watcher, found?.shards, manager, { ...options, replicas: wanted ?? replicas }, log);
   } catch (error) {
     throw wrapJetStreamError(action, error);
@@ -194,8 +194,10 @@ export class KvRegistry implements Registry {
     for (;;) {
       const { text, revision } = await this.store.get(key);
       const next = change(text);
-      if (next === undefined) return text;
-      if (await this.store.set(key, next, revision) !== undefined) return next;
+      const stored = next === undefined ? revision : await this.store.set(key, next, revision);
+      if (stored === undefined) continue;
+      this.watcher.remember(key, { text: next ?? text, revision: stored });
+      return next ?? text;
     }
   }
 
@@ -266,10 +268,6 @@ export class KvRegistry implements Registry {
       EXIT.refused,
     );
   }
-}
-
-function failTo(action: string): (error: unknown) => Promise<never> {
-  return (error) => Promise.reject(wrapJetStreamError(action, error));
 }
 
 /** Hashes the table name, because it may contain characters that are invalid in a key. */

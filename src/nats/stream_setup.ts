@@ -18,7 +18,7 @@ import {
 import { EXIT, MarmotError } from "../core/errors.ts";
 import type { Log, LogFields } from "../core/runtime_interface.ts";
 import type { StreamsOptions } from "./options.ts";
-import { JETSTREAM, jetStreamCode, wrapJetStreamError } from "./errors.ts";
+import { failTo, JETSTREAM, jetStreamCode, wrapJetStreamError } from "./errors.ts";
 import { buildAgeUpdate, MAX_AGE_KEY, readMaxAgeMs } from "./age_retention.ts";
 import { isLimitedByDisk } from "./disk_retention.ts";
 import { buildResumeUpdate } from "./stream_pause.ts";
@@ -172,11 +172,7 @@ async function reconcile(
     return;
   }
   const change: Partial<StreamConfig> = Object.assign({}, ...differences.map((difference) => difference.change));
-  try {
-    await manager.streams.update(plan.name, change);
-  } catch (error) {
-    throw wrapJetStreamError(`update the stream ${plan.name}`, error);
-  }
+  await manager.streams.update(plan.name, change).catch(failTo(`update the stream ${plan.name}`));
   for (const difference of differences) log.info("stream updated", toLogFields(plan.name, difference));
 }
 

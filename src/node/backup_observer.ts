@@ -36,7 +36,7 @@ export async function observeBackup(
     // The local clock times the silence, because the other nodes' clocks may differ.
     const progress = JSON.stringify([watermark, record.time]);
     if (advance?.progress !== progress) advance = { progress, at: new Date().toISOString() };
-    const writers = plan === undefined ? findStoreWriters(await NODES_KEY.getWatched(registry)) : undefined;
+    const writers = plan || registry.isDevice ? undefined : findStoreWriters(await NODES_KEY.getWatched(registry));
     const previous = readBackupFile(place);
     const state = {
       ...deriveState(record, plan, cursors(), previous),

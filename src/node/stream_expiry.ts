@@ -20,7 +20,7 @@ interface ExpiryContext extends NodeContext {
 
 /** Runs until the signal is aborted. */
 export async function expireMessages({ streams, registry }: Broker, context: ExpiryContext): Promise<void> {
-  if (!supportsWatch(registry) || streams[0]?.disableBrokerExpiry === undefined) return;
+  if (registry.isDevice || !supportsWatch(registry) || streams[0]?.disableBrokerExpiry === undefined) return;
   const { clock } = context.runtime;
   const disk = context.runtime.createCommitSync?.(context.place.dbPath);
   /** A purge stays one round behind, so that other nodes and the backup can catch up after a long stop. */

@@ -111,6 +111,8 @@ export async function recordStart(
   { streams, registry }: Broker,
   pendingAfter?: readonly VersionVector[],
 ): Promise<void> {
+  // A device's broker belongs to a node, which records its own start or reconnection.
+  if (registry.isDevice && pendingAfter === undefined) return;
   const states = await Promise.all(streams.map((stream) => stream.state()));
   if (!supportsKeys(registry) || states.some(({ time }) => time === undefined)) return;
   // During an election, a replica that lags may have answered.

@@ -10,6 +10,7 @@ import { fold } from "../sqlite/driver/quote.ts";
 import { toDatabaseError } from "../state/data_directory.ts";
 import { msSince } from "../core/problems.ts";
 import { BacklogTracker } from "../cluster/backlog_tracker.ts";
+import { readLastSequences } from "../cluster/membership.ts";
 import { listNodes } from "../cluster/node_directory.ts";
 import { jsonKey, selectLeased, supportsWatch } from "../core/registry_client.ts";
 import { runTask } from "../core/task_runner.ts";
@@ -38,6 +39,8 @@ const REQUEST_KEY = jsonKey<Partial<VerifyRequest>>("verify-request", {});
  */
 const MAX_POLL_INTERVAL_MS = 60_000;
 const POLLS_PER_INTERVAL = 10;
+/** The verifying node receives every digest, so a device waits this many intervals for a server to begin. */
+const DEVICE_INTERVALS = 2;
 /** The duration of the lease. If the verifying node does not renew it, another node starts over. */
 const LEASE_DURATION_MS = 180_000;
 /** How often a requested verification writes its progress. */
@@ -179,12 +182,12 @@ class VerifyScheduler {
    */
   private async areStreamsUnchanged(ends: VerifySchedule["ends"]): Promise<boolean> {
     if (ends === undefined) return false;
-    const states = await Promise.all(this.broker.streams.map((stream) => stream.state()));
-    return states.every(({ lastSequence }, shard) => lastSequence === ends[shard]);
+    if (this.registry.isDevice && String(ends) === String(this.node.engine().cursors)) return true;
+    return String(ends) === String(await readLastSequences(this.broker.streams));
   }
 
   private isDue({ time }: VerifySchedule, now: number): boolean {
-    return now - this.lastRunTime.clamp(time) >= this.intervalMs;
+    return now - this.lastRunTime.clamp(time) >= this.intervalMs * (this.registry.isDevice ? DEVICE_INTERVALS : 1);
   }
 
   /** Starts comparing the renamed and formerly excluded tables, if that is due. Returns true if it is. */
@@ -280,9 +283,7 @@ class VerifyScheduler {
       return;
     }
     const last = { finished, rows, differences, silent: silent.length, orphans };
-    const ends = (await Promise.all(this.broker.streams.map((stream) => stream.state()))).map((state) =>
-      state.lastSequence
-    );
+    const ends = await readLastSequences(this.broker.streams);
     await SCHEDULE_KEY.update(
       this.registry,
       ({ differingTables }) => ({ time: startedAt, last, ends, differingTables }),

@@ -44,7 +44,7 @@ export async function runBrokerCacheScheduler(
   everyMs: number = HOUR_MS,
 ): Promise<void> {
   const { newest, registry } = broker;
-  if (newest === undefined || !supportsKeys(registry)) return;
+  if (newest === undefined || registry.isDevice || !supportsKeys(registry)) return;
   await new BrokerCacheScheduler(broker, newest, context, everyMs).run();
 }
 
@@ -94,10 +94,7 @@ class BrokerCacheScheduler extends SnapshotScheduler {
     this.lastCheck = { cursors, at: clock.now() };
     const now = Date.now();
     // A new cluster also waits one interval before its first snapshot.
-    const record = await KEY.update(
-      this.registry,
-      (record) => record === NO_SNAPSHOT ? { ...NO_SNAPSHOT, time: now } : record,
-    );
+    const record = await KEY.setIfAbsent(this.registry, { ...NO_SNAPSHOT, time: now });
     if (record.time + everyMs > now) {
       this.notBefore = clock.now() + record.time + everyMs - now;
       this.lastCheck = undefined;

@@ -32,8 +32,9 @@ async function open(
   server: Pick<NatsServer, "url">,
   leaseTimes = LEASE_TIMES,
   sweepIntervalMs = 3_600_000,
+  isDevice = false,
 ): Promise<OpenRegistry> {
-  const link = await connectNats({ urls: [server.url] }, createRecordingLog());
+  const link = await connectNats({ urls: [server.url], isDevice }, createRecordingLog());
   const manager = await jetstreamManager(link.connection, { checkAPI: false });
   const options = { streamPrefix: "orders", replicas: 1, updateStreams: false, leaseTimes, sweepIntervalMs };
   const log = createRecordingLog();
@@ -266,6 +267,21 @@ test("finds a change whose notification was lost, also in a recreated bucket", a
   await three.registry.change!("key", () => "recreated");
   await one.registry.put!("own.key", "");
   await waitUntil("the value in the new bucket has arrived", () => Promise.resolve(seen === "recreated"));
+});
+
+test("a device finds a change whose notification was lost, without receiving other keys", async () => {
+  await using server = await startNatsServer();
+  await using relay = await SlowLink.to(server.port);
+  const misdirect = (text: string) => text.replace(/(MSG \$KV\.orders-registry\.key) \d+/g, "$1 999");
+  relay.alter = (data) => Buffer.from(misdirect(Buffer.from(data).toString("latin1")), "latin1");
+  await using device = await open(relay, LEASE_TIMES, 200, true);
+  await using other = await open(server);
+  let notifications = 0;
+  device.registry.onChange!("key", () => notifications++);
+  await other.registry.change!("large", () => "x".repeat(500_000));
+  await other.registry.change!("key", () => "changed");
+  await waitUntil("the device is notified", () => Promise.resolve(notifications > 0));
+  assert.ok(relay.bytesFromTarget < 500_000, `${relay.bytesFromTarget} bytes`);
 });
 
 test("a watch on a closed connection reports the error to its loop instead of ending the process", async () => {

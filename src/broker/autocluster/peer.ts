@@ -138,7 +138,8 @@ export class BrokerPeer {
   follow(connection: NatsBroker): void {
     [this.#connection, this.#savedGateways] = [connection, ""];
     this.#updateServers();
-    for (const key of [BROKERS_KEY, ACCESS_KEY]) key.watch(connection.registry, () => this.#changes.notify());
+    const keys = connection.registry.isDevice ? [BROKERS_KEY] : [BROKERS_KEY, ACCESS_KEY];
+    for (const key of keys) key.watch(connection.registry, () => this.#changes.notify());
     // A new connection may lead to a different broker, so check the topology immediately.
     connection.onConnection(() => this.#changes.notify());
     this.#running ??= runTask({

@@ -18,7 +18,7 @@ export async function expireTransfers(
   signal: AbortSignal,
 ): Promise<void> {
   const { handover, registry } = broker;
-  if (handover === undefined) return;
+  if (handover === undefined || registry.isDevice) return;
   let firstSeen = new Map<string, number>();
   const removeExpired = async () => {
     const seen = new Map<string, number>();

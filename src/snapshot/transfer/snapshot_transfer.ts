@@ -40,6 +40,9 @@ export const BROKER_TIMEOUT_MS = 120_000;
 const REQUEST_TIMEOUT_MS = 4 * HEARTBEAT_INTERVAL_MS;
 /** A node waits this long for a better donor if its rows are outdated or if copying would block its applications. */
 const DONOR_DELAY_MS = 2_000;
+/** A device also waits for a server, and a node that needs a resync for any other. Both act before the request times out. */
+const DEVICE_DELAY_MS = 7_000;
+const RESYNCING_DELAY_MS = 10_000;
 /** A donor releases the request after lagging for this many consecutive heartbeats. */
 const MAX_LAGGING_HEARTBEATS = 4;
 /** How often a lagging node checks whether it has caught up. */
@@ -93,9 +96,11 @@ export async function serveSnapshotRequests(
     hasWarned ||= level === "warn";
     donor.runtime.log[level]("cannot serve snapshot request", { reason: errorMessage(error) });
   };
+  // Unlike a watch, this costs no read for each heartbeat of the donor. A lost request is posted again.
+  const unclaimed = (wake: () => void) => registry.onWrite!(KEY.name, (text) => text?.includes('"giver":') || wake());
   await runTask({
     name: "serve snapshot requests",
-    wakeOn: [KEY.writes(registry)],
+    wakeOn: [registry.isDevice ? unclaimed : KEY.writes(registry)],
     problem: { fail, clear: () => hasWarned = false },
     run: () => handleRequest(broker, handover, donor, create),
   }, donor);
@@ -117,8 +122,10 @@ async function handleRequest(
   }
   if (request === undefined || request.giver !== undefined || isStalled(donor)) return;
   const { id: nodeId, parked } = donor.status();
-  const isPoorDonor = parked.length > 0 || donor.needsResync?.() === true || copyBlocksWriters(donor.dbPath);
-  if (isPoorDonor) await clock.sleep(DONOR_DELAY_MS, signal);
+  const isPoorDonor = parked.length > 0 || copyBlocksWriters(donor.dbPath);
+  const delayMs = (isPoorDonor ? DONOR_DELAY_MS : 0) + (registry.isDevice ? DEVICE_DELAY_MS : 0);
+  if (donor.needsResync?.()) await clock.sleep(RESYNCING_DELAY_MS, signal);
+  else if (delayMs > 0) await clock.sleep(delayMs, signal);
   // A new snapshot also satisfies requests made while it was being created. Other responses apply to one request ID.
   const updateRequest = (changes: Partial<TransferRequest>, requestId?: string) =>
     KEY.update(registry, (current) => {

@@ -56,6 +56,7 @@ const STATE_KEYS = [
   "optional-databases",
   "poll.result",
   "proxies",
+  "refresh",
   "roll-call",
   "schema",
   "snapshots",

@@ -66,6 +66,30 @@ test("a donor defers to other nodes if copying its database would block its appl
   assert.equal(await findDonor(), "this");
 });
 
+test("a server claims a request first, then a device, and last a node that needs a resync", async () => {
+  await using folder = await tempFolder();
+  const dbPath = folder.file("small.db");
+  writeFileSync(dbPath, "");
+  const measureDelay = async (isDevice: boolean, needsResync: boolean) => {
+    const [store, stop] = [new MemoryKeyValueStore(), new AbortController()];
+    let [now, claimedAt] = [0, Infinity];
+    store.change("handover", () => JSON.stringify({ id: "new" }));
+    store.listen("handover", () => {
+      claimedAt = Math.min(claimedAt, now);
+      stop.abort();
+    });
+    const clock = { now: () => now, sleep: (ms: number) => Promise.resolve(void (now += ms)) };
+    const runtime = { ...systemRuntime(createRecordingLog()), clock };
+    const registry = { ...createMemoryRegistry(store), isDevice, onWrite: () => () => {} };
+    const status = () => ({ id: "this", connected: true, shards: [], parked: [] });
+    const donor = { dbPath, runtime, signal: stop.signal, status, needsResync: () => needsResync };
+    await serveSnapshotRequests({ registry, handover: {} } as unknown as Broker, donor);
+    return claimedAt;
+  };
+  const delays = [await measureDelay(false, false), await measureDelay(true, false), await measureDelay(false, true)];
+  assert.deepEqual(delays, [0, 7_000, 10_000]);
+});
+
 test("a donor that keeps failing warns once, although it retries", async () => {
   const [stop, log] = [new AbortController(), createRecordingLog()];
   const errors = [new BrokerUnreachableError("timed out"), ...Array(3).fill(new Error("insufficient storage"))];
