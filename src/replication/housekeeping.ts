@@ -32,7 +32,7 @@ export class Housekeeping {
    * @returns the time until the next step is due, in milliseconds
    */
   step(now: number, idleMs: number): number {
-    const { engine, commits, gaps, metadataBackup, wal } = this.options;
+    const { engine, commits, gaps, apply, metadataBackup, wal } = this.options;
     const isServing = commits.isServingRequests(now);
     const intervalMs = isServing ? commits.getServingIntervalMs(now) : idleMs > 0 ? 0 : BUSY_INTERVAL_MS;
     this.dueAt = Math.min(this.dueAt, now + intervalMs);
@@ -49,7 +49,7 @@ export class Housekeeping {
     const delayMs = Math.min(idleMs, repairDelayMs);
     // Emptying the WAL takes the write lock.
     const keepsWal = isServing || gaps.hasWork;
-    const walDelayMs = wal.step(commits.lastCommits, keepsWal || delayMs === 0);
+    const walDelayMs = wal.step(commits.lastCommits, keepsWal || delayMs === 0, apply.waitReason === "application");
     return Math.min(delayMs, keepsWal ? commits.getServingIntervalMs(now) : walDelayMs);
   }
 

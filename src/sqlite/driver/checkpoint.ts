@@ -22,8 +22,10 @@ const CHECKPOINT_THRESHOLD_PAGES = 1_000;
 /** How often the WAL is polled. While it cannot be truncated, only its size matters and the longer interval applies. */
 const POLL_INTERVAL_MS = 5;
 const SIZE_POLL_INTERVAL_MS = 50;
-/** A checkpoint waits this long after a commit of an open connection, of a closed one, and of remote changes. */
-const PAUSE_MS = { open: 3, closed: 20, apply: 50 };
+/** A checkpoint waits this long after the application's commit, for its acknowledgement, and after remote changes. */
+const PAUSE_MS = { idle: 3, acknowledgement: 20, apply: 50 };
+/** A commit by Marmot this soon after an application commit is treated as its acknowledgement. */
+const ACK_WINDOW_MS = 100;
 /** Beside a connection, a short pause causes a checkpoint only after a burst of writes, or once small ones add up. */
 const BURST_PAGES_PER_SECOND = 50;
 const SHARED_PAGES = 100;
@@ -105,11 +107,10 @@ export class WalCheckpointer {
    * @returns The delay in milliseconds until the next call.
    * @throws ReplacedError if the database file was replaced.
    */
-  step(last: LastCommits, busy: boolean): number {
+  step(last: LastCommits, busy: boolean, postponesAck = false): number {
     const [now, isOpen] = [this.clock.now(), this.hasConnections];
     const commit = Math.max(last.external, last.own);
-    const pauseMs = PAUSE_MS[last.own >= last.external ? "apply" : isOpen ? "open" : "closed"];
-    const idleAt = last.own >= last.external && last.wasBookkeeping ? commit : commit + pauseMs;
+    const idleAt = computeIdleTime(last, !(isOpen && postponesAck));
     const allowedAt = Math.max(Math.min(this.throttledUntil, commit + LONG_IDLE_MS), idleAt);
     const pollAt = Math.min(this.nextSizePollAt, busy ? now + POLL_INTERVAL_MS : allowedAt);
     if (now < pollAt) return pollAt - now;
@@ -240,4 +241,10 @@ export class WalCheckpointer {
       release?.();
     }
   }
+}
+
+function computeIdleTime({ external, own, wasBookkeeping }: LastCommits, mayAcknowledge: boolean): number {
+  if (own < external) return external + (mayAcknowledge ? PAUSE_MS.acknowledgement : PAUSE_MS.idle);
+  const isAcknowledgement = wasBookkeeping || own < external + ACK_WINDOW_MS;
+  return isAcknowledgement ? Math.max(own, external + PAUSE_MS.idle) : own + PAUSE_MS.apply;
 }
