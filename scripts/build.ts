@@ -3,9 +3,10 @@
  *
  *     deno task build [--runtime deno|bun] [--target NAME] [--archive]
  *
- * The output is dist/marmot. Bun builds add "-bun" to the name, and cross builds add "-NAME". The script also writes
- * licence notices and a bill of materials, and records the build in dist/manifest.json. --archive additionally creates
- * the release archive.
+ * The output is dist/marmot. --runtime bun adds "-bun" to the name, and cross builds add "-NAME". Without --runtime or
+ * DENORT_BIN, the script uses Bun if Deno cannot download its runtime, and keeps the name. It also writes licence
+ * notices and a bill of materials, and records the build in dist/manifest.json. --archive additionally creates the
+ * release archive.
  */
 import { copyFile, mkdir, readFile, writeFile } from "node:fs/promises";
 import { join } from "node:path";
@@ -17,7 +18,7 @@ import { VERSION } from "../src/core/version.ts";
 import { NATS_SERVER_VERSION } from "../src/broker/server/find_binary.ts";
 import { writeArchive } from "./build/archive.ts";
 import { listArchiveContents } from "./build/archive_contents.ts";
-import { compile, findCompilerRuntime } from "./build/compile.ts";
+import { buildWithFallback, compile, findCompilerRuntime } from "./build/compile.ts";
 import { listComponents } from "./build/contents.ts";
 import { readGoBuildInfo } from "./build/go_build_info.ts";
 import { checkExecutable } from "./build/inspect.ts";
@@ -43,29 +44,28 @@ async function main(): Promise<void> {
   });
   process.chdir(fileURLToPath(new URL("..", import.meta.url)));
   const target = findTarget(values.target);
-  const name = parseRuntimeName(values.runtime);
+  const chosen = parseRuntimeName(values.runtime ?? (process.env.DENORT_BIN ? "deno" : undefined));
   await mkdir(DIST, { recursive: true });
   const natsServer = await pinnedNatsServer(target, print);
   const { size, sha256 } = await describeArtifact(natsServer);
   const natsServerBytes = await readFile(natsServer);
   const info = readGoBuildInfo(natsServerBytes);
   if (info === undefined) throw new Error(`Cannot build: ${natsServer} is not a Go executable.`);
-  const runtime = await findCompilerRuntime(name);
 
-  const nameParts = ["marmot", ...(name === "bun" ? ["bun"] : []), ...(isNative(target) ? [] : [target.name])];
+  const nameParts = ["marmot", ...(chosen === "bun" ? ["bun"] : []), ...(isNative(target) ? [] : [target.name])];
   const stem = join(DIST, nameParts.join("-"));
   const output = target.platform === "win32" ? `${stem}.exe` : stem;
   const record = { version: NATS_SERVER_VERSION, sha256 };
   const compressedNatsServer = zstdCompressSync(natsServerBytes, {
     params: { [constants.ZSTD_c_compressionLevel]: ZSTD_LEVEL },
   });
-  await compile(
-    runtime,
-    target,
-    { compressedNatsServer, natsServerRecord: record },
-    join(DIST, ".build", nameParts.join("-")),
-    output,
-  );
+  const staging = join(DIST, ".build", nameParts.join("-"));
+  const runtime = await buildWithFallback(chosen, async (name) => {
+    const compiler = await findCompilerRuntime(name);
+    await compile(compiler, target, { compressedNatsServer, natsServerRecord: record }, staging, output);
+    return compiler;
+  }, print);
+  const { name } = runtime;
   checkExecutable(await readFile(output), target, compressedNatsServer, record);
 
   const components = await listComponents(runtime, info);
@@ -87,8 +87,8 @@ async function main(): Promise<void> {
   }
 }
 
-function parseRuntimeName(given = "deno"): RuntimeName {
-  if (given === "deno" || given === "bun") return given;
+function parseRuntimeName(given: string | undefined): RuntimeName | undefined {
+  if (given === undefined || given === "deno" || given === "bun") return given;
   throw new Error(`Cannot build with ${given}: unknown runtime. Use --runtime deno or --runtime bun.`);
 }
 

@@ -38,7 +38,32 @@ export interface EmbeddedAssets {
   readonly natsServerRecord: { readonly version: string; readonly sha256: string };
 }
 
+class RuntimeDownloadError extends Error {
+  constructor(version: string, readonly reason: string) {
+    super([
+      `Cannot compile with Deno ${version}: its runtime, denort, could not be downloaded (${reason}).`,
+      "Set DENORT_BIN to a local copy, or build dist/marmot-bun with Bun, which comes from npm:",
+      `  npx -y deno@${version} task build --runtime bun`,
+    ].join("\n"));
+  }
+}
+
 const run = promisify(execFile);
+
+/** Builds with the chosen runtime. Without a choice, uses Deno, or Bun if Deno cannot download its runtime. */
+export async function buildWithFallback<T>(
+  chosen: RuntimeName | undefined,
+  build: (name: RuntimeName) => Promise<T>,
+  log: (line: string) => void,
+): Promise<T> {
+  try {
+    return await build(chosen ?? "deno");
+  } catch (error) {
+    if (chosen !== undefined || !(error instanceof RuntimeDownloadError)) throw error;
+    log(`Deno cannot download its runtime (${error.reason}). Building with Bun ${BUN_VERSION} instead.`);
+    return await build("bun");
+  }
+}
 
 /** Finds the runtime to compile with. If DENORT_BIN is set, prefers the Deno next to it, as versions must match. */
 export async function findCompilerRuntime(name: RuntimeName): Promise<Runtime> {
@@ -93,7 +118,7 @@ export async function compile(
   const args = runtime.name === "deno" ? denoArguments(target, executableName) : bunArguments(target, executableName);
   const options = { cwd: staging, timeout: COMPILE_TIMEOUT_MS, maxBuffer: OUTPUT_LIMIT_BYTES };
   await run(runtime.program, args, options).catch((error: { stderr?: string; message: string }) => {
-    throw new Error(describeCompileError(runtime, error.stderr || error.message));
+    throw createCompileError(runtime, error.stderr || error.message);
   });
   await rename(join(staging, executableName), output);
   await rm(staging, { recursive: true });
@@ -132,15 +157,11 @@ function bunArguments(target: Target, executableName: string): string[] {
   return ["build", "--compile", ...noAutoload, ...cross, ...include, "--outfile", executableName, BUNDLE];
 }
 
-export function describeCompileError({ name, version }: Pick<Runtime, "name" | "version">, stderr: string): string {
+export function createCompileError({ name, version }: Pick<Runtime, "name" | "version">, stderr: string): Error {
   const output = stripVTControlCharacters(stderr).replace(/^Stack backtrace:.*/ms, "").trim();
   if (name === "deno" && /denort|download|dns error|error sending request/i.test(output)) {
     const cause = output.split("\n").at(-1)!.replace(/^\s*(\d+|error)?:? */, "");
-    return [
-      `Cannot compile with Deno ${version}: its runtime, denort, could not be downloaded (${cause}).`,
-      "Set DENORT_BIN to a local copy, or build dist/marmot-bun with Bun, which comes from npm:",
-      `  npx -y deno@${version} task build --runtime bun`,
-    ].join("\n");
+    return new RuntimeDownloadError(version, cause);
   }
-  return `Cannot compile with ${name} ${version}: ${output}`;
+  return new Error(`Cannot compile with ${name} ${version}: ${output}`);
 }

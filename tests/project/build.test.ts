@@ -15,7 +15,7 @@ import { natsServerProgram } from "../harness/nats.ts";
 import { runProgram } from "../harness/process.ts";
 import { haveProgram } from "../harness/skip.ts";
 import { tempFolder } from "../harness/tmp.ts";
-import { describeCompileError } from "../../scripts/build/compile.ts";
+import { buildWithFallback, createCompileError } from "../../scripts/build/compile.ts";
 
 function createComponent(name: string, licence: string, text: string): Component {
   return { name, version: "1.0", licence, purl: `pkg:generic/${name}@1.0`, text };
@@ -105,7 +105,20 @@ for (const [extension, reader] of [["zip", "zipfile"], ["tar.gz", "tarfile"]]) {
 test("a failed download of Deno's runtime is reported with its cause and another command", () => {
   const stderr = "error: Writing denort\n\nCaused by:\n    0: error sending request\n    1: dns error\n\n" +
     "Stack backtrace:\n   0: <unknown>\n";
-  const message = describeCompileError({ name: "deno", version: "2.9.6" }, stderr);
+  const { message } = createCompileError({ name: "deno", version: "2.9.6" }, stderr);
   assert.match(message, /downloaded \(dns error\).*\n {2}npx -y deno@2\.9\.6 task build --runtime bun$/s);
   assert.doesNotMatch(message, /backtrace/);
+});
+
+test("the build falls back to Bun only if no runtime was chosen and Deno cannot download its own", async () => {
+  const lines: string[] = [];
+  const build = (chosen: "deno" | undefined, stderr: string) => {
+    const error = createCompileError({ name: "deno", version: "2.9.6" }, stderr);
+    const compile = (name: string) => name === "deno" ? Promise.reject(error) : Promise.resolve(name);
+    return buildWithFallback(chosen, compile, (line) => lines.push(line));
+  };
+  await assert.rejects(build("deno", "dns error"), /could not be downloaded/);
+  await assert.rejects(build(undefined, "No space left on device"), /No space left/);
+  assert.equal(await build(undefined, "dns error"), "bun");
+  assert.match(lines.join("\n"), /^Deno cannot download its runtime \(dns error\)\. Building with Bun \S+ instead\.$/);
 });
