@@ -83,7 +83,7 @@ export function createBrokerProvider(effective: EffectiveConfig, log: Log): Brok
 }
 
 /** An ephemeral node does not count, because the others must soon notice that it has disappeared. */
-function isDevice({ broker, proxy, ephemeral, natsUrl }: Config): boolean {
+export function isDevice({ broker, proxy, ephemeral, natsUrl }: Config): boolean {
   return broker === "never" && proxy === undefined && !ephemeral && natsUrl.some(isGatewayUrl);
 }
 
@@ -227,6 +227,7 @@ class BrokerNode implements BrokerRole {
       description: describe(),
       describe,
       server: () => local.server?.name,
+      serverFailure: () => local.server?.restartFailure ?? this.#peer.startFailure,
       freeBytes: () => Promise.resolve(storesStreams() ? readFreeBytes(this.place.folder) : undefined),
       withdrawCandidate: (key) => withdrawCandidate(broker.registry, key),
       readClusterObstacle: async () =>

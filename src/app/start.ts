@@ -13,7 +13,7 @@ import { waitForBroker } from "../core/retry.ts";
 import type { Runtime } from "../core/runtime_interface.ts";
 import type { Store } from "../core/store_interface.ts";
 import { type Node, type NodeOptions, startNode, type StartupOptions } from "../node/node.ts";
-import { type BrokerProvider, createBrokerProvider } from "./broker_provider.ts";
+import { type BrokerProvider, createBrokerProvider, isDevice } from "./broker_provider.ts";
 import { withGatewayOptions } from "./gateway_options.ts";
 import { inheritOptions, selectOverridden } from "./inherited_options.ts";
 import { passOnKey, resolveMembership } from "./join_by_invitation.ts";
@@ -113,6 +113,7 @@ export async function startFromConfig(request: StartRequest): Promise<StartedNod
       dbPath,
       auxiliaries,
       isInvited,
+      deviceRetentionMs: isDevice(config) ? config.retentionAge : undefined,
       patternRole: choosePatternRole(effective),
       ...overrides,
       snapshots,

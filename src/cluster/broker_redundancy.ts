@@ -20,7 +20,7 @@ const THROTTLE_MS = 1_000;
 
 /** Reports brokers that stay unreachable or cannot form a cluster, and records the result, until the signal is aborted. */
 export async function monitorRedundancy(
-  broker: Pick<Broker, "streams" | "registry" | "server" | "readClusterObstacle">,
+  broker: Pick<Broker, "streams" | "registry" | "server" | "serverFailure" | "readClusterObstacle">,
   { dbPath, problems }: { readonly dbPath: string; readonly problems: Problems },
   context: TaskContext,
 ): Promise<void> {
@@ -29,6 +29,7 @@ export async function monitorRedundancy(
   const warning = { subject: "broker", level: "warn", warnsOnly: true } as const;
   const offline = problems.condition({ ...warning, message: "a broker is offline" });
   const single = problems.condition({ ...warning, message: "all nodes depend on one broker" });
+  const down = problems.condition({ ...warning, message: "this node's broker is down" });
   let awaySince = new Map<string, number>();
   const poll = async () => {
     const [replicas, nodes] = await Promise.all([stream.replicas!(), NODES_KEY.getWatched(registry)]);
@@ -51,6 +52,9 @@ export async function monitorRedundancy(
     return judgeRedundancy(replicas, registry.isDevice ? nodes.map((node) => ({ ...node, call: "" })) : nodes);
   };
   const run = async () => {
+    const failure = broker.serverFailure?.();
+    if (failure === undefined) down.clear();
+    else down.raise(`it cannot restart: ${failure}`, {}, "broker_down");
     try {
       writeRedundancy(`${dbPath}-marmot`, await poll());
     } catch (error) {

@@ -140,6 +140,8 @@ export interface Broker {
   describe?(): string;
   /** Returns the server name of this node's embedded broker. */
   server?(): string | undefined;
+  /** Returns why that broker cannot start again, while it cannot. */
+  serverFailure?(): string | undefined;
   /**
    * Calls `listener` immediately with the connection state, and again whenever the state changes. With `logsLoss`,
    * the listener logs a lost connection instead of the client.

@@ -274,15 +274,16 @@ class VerifyScheduler {
     const isAlone = report.nodes.length - silent.length < 2;
     if (finished === null || request?.table !== undefined) return;
     const orphans = (report.orphans ?? readVerifyFile(this.node.place).last?.orphans)?.slice(0, MAX_SHARED_ITEMS);
-    if (request !== undefined && isAlone) {
+    const unanswered = await this.listUnanswered(nodes, silent, signal);
+    if (request !== undefined && isAlone && unanswered === undefined) {
       // Nothing was compared, but orphans that have been repaired must not remain in the status.
       await SCHEDULE_KEY.update(
         this.registry,
-        (stored) => stored.last && { ...stored, last: { ...stored.last, orphans } },
+        (stored) => stored.last && { ...stored, last: { ...stored.last, orphans, unanswered } },
       );
       return;
     }
-    const last = { finished, rows, differences, silent: silent.length, orphans };
+    const last = { finished, rows, differences, silent: silent.length, unanswered, orphans };
     const ends = await readLastSequences(this.broker.streams);
     await SCHEDULE_KEY.update(
       this.registry,
@@ -291,6 +292,18 @@ class VerifyScheduler {
     const { problems } = this.node;
     if (differences > 0 && request === undefined) problems.recordEvent("rowsDiffer", { rows: differences });
     for (const { table, node } of report.settled) problems.recordEvent("nodeDiverged", { table, node });
+  }
+
+  /** Names the silent nodes that ran before and after the verification. Any other may simply have gone offline. */
+  private async listUnanswered(
+    nodes: readonly Member[],
+    silent: readonly string[],
+    signal: AbortSignal,
+  ): Promise<string[] | undefined> {
+    const suspects = nodes.filter(({ id, runs }) => runs && silent.includes(id)).map(({ id }) => id);
+    if (suspects.length === 0) return undefined;
+    const running = (await this.listMembers(signal)).filter(({ id, runs }) => runs && suspects.includes(id));
+    return running.length === 0 ? undefined : running.slice(0, MAX_SHARED_ITEMS).map(({ name }) => name);
   }
 
   /**

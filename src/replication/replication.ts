@@ -148,7 +148,7 @@ export class Replication {
     const applying = { ...steps, place, windows, wal, metadataBackup, lease, work: options.lease };
     const replicaResync = new ReplicaResync(problems, (reason) => leftBehind(reason, false, "replicaResyncStarted"));
     const parts = { ...applying, replicaResync, apply: new ApplyScheduler(applying) };
-    const reporter = new StatusReporter(parts);
+    const reporter = new StatusReporter(parts, options.nodeSettings.deviceRetentionMs);
     const housekeeping = new Housekeeping({ ...parts, reporter });
     this.parts = { ...parts, reporter, housekeeping, afterStep: () => this.announceStep() };
   }

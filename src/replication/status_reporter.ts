@@ -1,6 +1,6 @@
 /** Assembles the status of a running node and writes it to the status file. */
 import { join } from "node:path";
-import { msSince } from "../core/problems.ts";
+import { isBrokerOutage, msSince } from "../core/problems.ts";
 import { linkDemand } from "../runtime/link_demand.ts";
 import { type NodeStatus, type ShardStatus, STATUS_REQUEST_NAME, StatusFile } from "../state/status.ts";
 import type { ApplyScheduler, ApplySchedulerOptions } from "./apply_scheduler.ts";
@@ -14,7 +14,7 @@ export interface StatusReporterOptions extends ApplySchedulerOptions {
 export class StatusReporter {
   private readonly file: StatusFile;
 
-  constructor(private readonly options: StatusReporterOptions) {
+  constructor(private readonly options: StatusReporterOptions, private readonly deviceRetentionMs?: number) {
     this.file = new StatusFile(options.place, options.problems);
   }
 
@@ -30,6 +30,7 @@ export class StatusReporter {
       parked: engine.parkedTables,
       excluded: engine.installed.excluded,
       problems: active,
+      ...this.deviceRetentionMs && { mayBeOffline: this.mayBeOffline(this.deviceRetentionMs) },
       events,
       rows: engine.rowCounts,
       locks,
@@ -61,6 +62,16 @@ export class StatusReporter {
   /** Writes the last status of this run, regardless of the update interval. */
   writeFinal(): void {
     this.file.write(Infinity, () => ({ ...this.status(), ended: true }));
+  }
+
+  private mayBeOffline(assumedRetentionMs: number): boolean {
+    const { engine, link, problems } = this.options;
+    const outage = problems.active.find(isBrokerOutage);
+    if (outage === undefined) return true;
+    // An outage can have begun before this start.
+    const lastContact = link.broker === undefined ? engine.applier.cursor(0).time : outage.since;
+    const [stream] = link.streamStates.values();
+    return msSince(lastContact) < (stream?.maxAgeMs ?? assumedRetentionMs) / 2;
   }
 
   private shardStatus(shard: number): ShardStatus {

@@ -154,6 +154,12 @@ export class BrokerPeer {
     }, { runtime: systemRuntime(this.log), signal: this.#shutdown.signal });
   }
 
+  /** Why the broker that this node should run has failed to start. */
+  get startFailure(): string | undefined {
+    const plan = this.#lastFailure && this.local.server === undefined ? this.#plans.read() : undefined;
+    return plan?.ready && this.#shouldRunBroker(plan) ? this.#lastFailure : undefined;
+  }
+
   /** The HOST:PORT of this node's broker while it serves clients. */
   get ownAddress(): string | undefined {
     const { server, isSeed } = this.local;
