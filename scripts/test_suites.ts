@@ -39,6 +39,7 @@ const SLOW_UNITS: Names = [
   "unit/replication/repair/gap_responses",
   "unit/replication/capture/initial_values",
   "unit/replication/keyless_tables",
+  "unit/node/faults",
   "unit/replication/lease/lease_handover",
   "unit/replication/lease/local_undo",
   "unit/backup/recovery_points",

@@ -3,6 +3,7 @@
  * ongoing condition that affects the node, the broker, a shard or a table. An event occurs at one point in time.
  */
 import { type EventCode, EVENTS } from "./events.ts";
+import type { FaultCode } from "./fault_codes.ts";
 import { getOrCreate } from "./maps.ts";
 import type { Clock, Log, LogFields } from "./runtime_interface.ts";
 
@@ -31,40 +32,18 @@ export type ProblemCode =
   | "missing_table"
   /** Changes are parked because the table's columns or constraints differ from those at their origin. */
   | "schema_mismatch"
-  /** The node's command lacks a database or directory of the site, or one of them cannot be replicated. */
-  | "incomplete_site"
-  /** A SQLite file that the command does not list has changed next to the site's data. */
-  | "unlisted_database"
-  /** Write requests have run on this node, but none has changed a replicated row. */
-  | "unused_database"
-  /** Only some nodes replicate a table, because their --include or --exclude differ. */
-  | "differing_patterns"
   /** Several nodes change the same rows outside any request. */
   | "duplicate_jobs"
-  /** One of the brokers has been unreachable for some time, while the others have a quorum. */
-  | "broker_offline"
-  /** This node's broker has exited, and the attempts to restart it fail. */
-  | "broker_down"
-  /** No running node has the content of some uploads, so the backup cannot get it either. */
-  | "missing_uploads"
-  /** There are enough nodes for a cluster of brokers, but they have failed to form one. */
-  | "single_broker"
   /** Another node has changes that the streams have lost. This node still replicates. */
   | "cluster_split"
-  /** Another node has applied other messages up to the same position. Both still replicate. */
-  | "history_forked"
   /** The node needs a resync, and no running node can supply one. */
   | "no_donor"
-  /** A kept copy may have writes that the cluster lacks. The node replicates, but fails its check. */
-  | "changes_set_aside"
-  /** Snapshots or archived changes cannot be written to the store. */
-  | "backup_failing"
   /** The node is connected, but its attempts to publish or subscribe keep failing, as on a leaf node without its hub. */
   | "stream_unavailable"
   /** The node is connected, but its pending or incoming changes have not advanced for a minute. */
   | "backlog_stalled"
-  /** Waiting for the application's transactions causes most of the replication lag. */
-  | "apply_delay";
+  /** The problem is listed as the fault of that name. */
+  | FaultCode;
 
 /** An active problem in the format of `marmot status --json`. */
 export interface Problem {

@@ -84,10 +84,8 @@ export interface ProxyStatus extends ProxyReport {
 }
 
 /** Returns the reason why a running node does not serve its visitors, if there is one. A standby is not meant to. */
-export function findSiteFailure(
-  { running, proxy }: { readonly running: boolean; readonly proxy?: ProxyReport | undefined },
-): string | undefined {
-  if (!running || proxy === undefined || proxy.application === "standby") return undefined;
+export function findSiteFailure(proxy: ProxyReport | undefined): string | undefined {
+  if (proxy === undefined || proxy.application === "standby") return undefined;
   if (proxy.application === "down") return "the application is not accepting connections";
   return proxy.application === "hung" ? "the application is not answering" : proxy.failing;
 }

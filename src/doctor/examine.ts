@@ -85,26 +85,20 @@ export async function examine(
   const items = orphans.map(describeOrphans);
   const isCertain = report.node === undefined || (isCaughtUp(before) && isCaughtUp(report));
   const found = isCertain ? { orphaned_rows: items } : { possible_orphans: items.map(({ sql: _, ...item }) => item) };
-  const timestamps = withDatabase(report.db, { readOnly: true }, checkTimestampConflicts);
-  const space = withDatabase(report.db, { readOnly: true }, checkFreePages);
-  const tools = withDatabase(report.db, { readOnly: true }, checkMigrationTool);
-  const excluded = withDatabase(report.db, { readOnly: true }, (db) => listExcludedTables(db, settings));
-  const patterns = withDatabase(report.db, { readOnly: true }, (db) => readEffectiveFilter(db, settings));
-  const unmatched = describeUnmatchedPatterns(report.db, patterns).map((detail) => ({ detail }));
+  const { checked, excluded, patterns } = withDatabase(report.db, { readOnly: true }, (db) => ({
+    checked: { ...checkTimestampConflicts(db), ...checkFreePages(db), ...checkMigrationTool(db) },
+    excluded: listExcludedTables(db, settings),
+    patterns: readEffectiveFilter(db, settings),
+  }));
   const connections = report.running ? await checkConnections(report.db, context.runtime, context.signal) : {};
-  const findings = buildFindings(
-    {
-      ...observe(report, settings, BUSY_TIMEOUT_MS),
-      ...found,
-      ...timestamps,
-      ...space,
-      ...tools,
-      ...connections,
-      lease_triggers: hasIdleLeaseTriggers(report) ? [{}] : [],
-      unmatched_patterns: unmatched,
-    },
-    dbPath,
-  );
+  const findings = buildFindings({
+    ...observe(report, settings, BUSY_TIMEOUT_MS),
+    ...found,
+    ...checked,
+    ...connections,
+    lease_triggers: hasIdleLeaseTriggers(report) ? [{}] : [],
+    unmatched_patterns: describeUnmatchedPatterns(report.db, patterns).map((detail) => ({ detail })),
+  }, dbPath);
   return excluded.length === 0 ? findings : { ...findings, excluded };
 }
 

@@ -1,6 +1,6 @@
 /** Defines what `marmot doctor` can find, worst first, with the consequence and remedy of each kind of finding. */
 import { formatCommand, formatCount } from "../core/format.ts";
-import { type Advice, FAULT_ERRORS, FAULT_WARNINGS } from "../state/fault_codes.ts";
+import { type Advice, FAULT_ERRORS, FAULT_WARNINGS } from "../core/fault_codes.ts";
 import type { OrphanedRows } from "../state/verify_report.ts";
 
 export type Severity = "error" | "warning";

@@ -1,8 +1,8 @@
 /** Merges the findings of a site's databases, so that each cause and each remedy is shown once. */
-import { FAULT_ADVICE } from "../state/fault_codes.ts";
+import { FAULT_ADVICE } from "../core/fault_codes.ts";
 import { buildFindings, type Finding, type FindingItem, type Findings, listFindingKinds } from "./findings.ts";
 
-const DATABASE_FAULTS = ["replication_blocked", "incomplete_tables", "differing_patterns"];
+const DATABASE_FAULTS = ["replication_blocked", "history_forked", "incomplete_tables", "differing_patterns"];
 /** These concern the node or its cluster, whichever database reports them. */
 const SITE_WIDE: readonly string[] = [
   ...Object.keys(FAULT_ADVICE).filter((code) => !DATABASE_FAULTS.includes(code)),

@@ -5,7 +5,7 @@ import { formatCommand, formatCount } from "../core/format.ts";
 import { isBrokerOutage } from "../core/problems.ts";
 import type { ExaminedStatus } from "../doctor/examine.ts";
 import type { Finding, FindingKind } from "../doctor/findings.ts";
-import { FAULT_ADVICE } from "../state/fault_codes.ts";
+import { FAULT_ADVICE } from "../core/fault_codes.ts";
 import { formatFault } from "../state/faults.ts";
 import { describeSilence } from "../state/health_check.ts";
 import { describeMigration, findPause } from "../state/status.ts";

@@ -5,7 +5,7 @@ import { findSiteFailure } from "../core/proxy_report.ts";
 import { fold } from "../sqlite/driver/quote.ts";
 import { judgeBackup, readBackupFile } from "./backup_file.ts";
 import type { NodePlace } from "./data_directory.ts";
-import { FAULT_ADVICE, FAULT_ERRORS, type FaultCode } from "./fault_codes.ts";
+import { FAULT_ADVICE, FAULT_ERRORS, type FaultCode } from "../core/fault_codes.ts";
 import { findFullDisk } from "./full_disk.ts";
 import { readProxyReport } from "./proxy_report_file.ts";
 import { listSetAside } from "./set_aside.ts";
@@ -57,7 +57,7 @@ export function listFaults(place: NodePlace, source: FaultSource): Fault[] {
       const { subject, name, reason, since } = problem;
       if (!covered.has(problem)) add(classify(problem), reason, { subject, name, since });
     }
-    add("site_failing", findSiteFailure({ running: true, proxy: readProxyReport(place) }), { subject: "site" });
+    add("site_failing", findSiteFailure(readProxyReport(place)), { subject: "site" });
     const backup = judgeBackup(readBackupFile(place), problems);
     if (backup !== undefined && backup.code !== "no_backup") add(backup.code, backup.cause);
     for (const name of readVerifyFile(place).last?.unanswered ?? []) {

@@ -15,7 +15,7 @@ import { decideVerdicts, describeNodes, findWeakestQuorum } from "../../../src/h
 import type { State } from "../../../src/http/page/state.ts";
 import { LAST_RESTORE_TEST_KEY, writeMetadata } from "../../../src/sqlite/catalog/internal_tables.ts";
 import { openDatabase } from "../../../src/sqlite/driver/connection.ts";
-import { FAULT_ADVICE } from "../../../src/state/fault_codes.ts";
+import { FAULT_ADVICE } from "../../../src/core/fault_codes.ts";
 import type { Fault } from "../../../src/state/faults.ts";
 import { waitUntil } from "../../harness/cluster.ts";
 import { memoryCluster } from "../../harness/memory_cluster.ts";

@@ -13,7 +13,7 @@ import type { Node } from "../../../src/node/node.ts";
 import { systemClock, systemRuntime } from "../../../src/runtime/system_runtime.ts";
 import { SNAPSHOT_KEY } from "../../../src/snapshot/scheduler.ts";
 import { findDatabase } from "../../../src/state/data_directory.ts";
-import { FAULT_ADVICE, type FaultCode } from "../../../src/state/fault_codes.ts";
+import { FAULT_ADVICE, type FaultCode } from "../../../src/core/fault_codes.ts";
 import { type Fault, listFaults } from "../../../src/state/faults.ts";
 import { checkHealth } from "../../../src/state/health_check.ts";
 import { runProbe } from "../../../src/state/probes.ts";

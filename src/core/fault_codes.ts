@@ -1,5 +1,5 @@
 /** Defines the codes of a node's faults, worst first. They appear in JSON output and metrics, and must not change. */
-import { formatCount } from "../core/format.ts";
+import { formatCount } from "./format.ts";
 
 export interface Advice {
   /** @param count the number of affected rows if the items have row counts, and otherwise the number of items */
