@@ -228,9 +228,10 @@ test("a running node that does not answer a verification is a fault, and a stopp
     return (await readFaults(node)).filter(({ code }) => code === "verification_unanswered").map(({ cause }) => cause);
   };
   for (const one of [node, silent]) {
-    let causes: string[] = [];
-    await waitUntil("the fault appears", async () => (causes = await listCauses(one)).length > 0);
-    assert.deepEqual(causes.map((cause) => cause.includes(mute.path)), [true]);
+    await waitUntil("the fault names only the running node", async () => {
+      const causes = await listCauses(one);
+      return causes.length === 1 && causes[0]!.includes(mute.path);
+    });
   }
   await mute.stop();
   await mute.start();
