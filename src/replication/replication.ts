@@ -1,6 +1,7 @@
 /** Connects the parts that replicate one open database, and offers their operations. loop.ts runs them. */
 import { Alarm, untilAborted } from "../core/async.ts";
 import type { Broker } from "../core/broker_interface.ts";
+import { unlessFailing } from "../core/errors.ts";
 import type { Runtime } from "../core/runtime_interface.ts";
 import type { TablePatterns } from "../core/table_filter.ts";
 import { Notifier } from "../core/task_runner.ts";
@@ -355,6 +356,8 @@ export class Replication {
     if (this.running !== undefined && this.link.isConnected && !this.ended.signal.aborted) {
       await Promise.all([this.waitUntilAcknowledged(signal), this.waitUntil(() => !this.lease.willRelease, signal)]);
     }
+    // Operators copy a stopped node's file without its WAL. If this fails, the commits remain in the WAL.
+    if (this.parts.wal.awaitsClose && !this.ended.signal.aborted) unlessFailing(() => this.parts.wal.copyPages());
   }
 
   /** Checks a condition now and after each step of the loop. Rejects if replication ends first. */

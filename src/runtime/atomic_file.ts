@@ -69,8 +69,7 @@ export async function writeFileAtomicAsync(path: string, data: Uint8Array, tempo
 /** Like `syncDirectory`, but does not block the thread. */
 export async function syncDirectoryAsync(path: string): Promise<void> {
   try {
-    await using directory = await open(path, "r");
-    await directory.sync();
+    await syncInBackground(path);
   } catch (error) {
     if (!isDirectorySyncUnsupported(error)) throw error;
   }

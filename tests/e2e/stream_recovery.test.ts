@@ -164,6 +164,7 @@ test("a node publishes its newer rows again when the broker's machine is restore
   await writeNotes(a, "kept");
   await converged();
   await a.stop();
+  await a.app.run("PRAGMA wal_checkpoint");
   const copies = [[a.folder, `${a.folder}.old`], [a.path, `${a.path}.old`]] as const;
   for (const [from, to] of copies) cpSync(from, to, { recursive: true });
   await a.start();
@@ -193,6 +194,7 @@ soakOnly(test)(
     await a.stop();
     const [store, old, newerStore] = [getStorePath(a), `${a.folder}.old`, `${a.folder}.since`];
     cpSync(store, old, { recursive: true });
+    await a.app.run("PRAGMA wal_checkpoint");
     cpSync(a.path, `${a.path}.old`);
     await a.start();
     await writeNotes(a, "a since");

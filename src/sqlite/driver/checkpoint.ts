@@ -215,7 +215,7 @@ export class WalCheckpointer {
   }
 
   /** Copies the WAL's pages into the database file after checking that the file was not replaced. */
-  private copyPages(): readonly [pages: number, copied: number] {
+  copyPages(): readonly [pages: number, copied: number] {
     // A checkpoint syncs the WAL before it copies. Syncing first shortens the time between the check and the writes.
     this.db.walGuard?.syncWal();
     this.requireSameFile();
