@@ -137,10 +137,12 @@ for (const release of RELEASES) {
   });
 
   test(`decodes the verify and gap repair messages of ${release}`, () => {
-    const samples = readFixture<Record<string, { header: object; base64: string }[]>>(release, "replication");
+    type Sample = { header: object; base64: string; isBare?: true };
+    const samples = readFixture<Record<string, Sample[]>>(release, "replication");
     const check = (format: string, decode: (frame: Uint8Array) => unknown) => {
-      for (const { header, base64 } of samples[`message/${format}`]!) {
-        assertContains(decode(decodeMessage(new Uint8Array(Buffer.from(base64, "base64"))).frame), header, format);
+      for (const { header, base64, isBare } of samples[`message/${format}`]!) {
+        const data = new Uint8Array(Buffer.from(base64, "base64"));
+        assertContains(decode(isBare ? data : decodeMessage(data).frame), header, format);
       }
     };
     for (const kind of ["sums", "keys", "rows", "answer", "publish", "restored"]) {

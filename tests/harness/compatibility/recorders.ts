@@ -12,6 +12,7 @@ import type { VersionedNode } from "./node.ts";
 import type { Samples } from "./samples.ts";
 
 const REGISTRY = "marmot-changes-registry";
+const DIRECT_PREFIX = "_INBOX.marmot-changes-forwarding.verify.";
 /** The checksum and length that precede the compressed contents of an archive segment. */
 const SEGMENT_PREFIX_BYTES = 40;
 const ZSTD_MAGIC_BASE64 = "KLUv/";
@@ -72,15 +73,22 @@ export async function replicateThroughRegistry(seed: VersionedNode): Promise<voi
 export async function recordBrokerTraffic(samples: Samples, seed: VersionedNode): Promise<AsyncDisposable> {
   const connection = await connectToBroker(seed);
   const prefix = `$KV.${REGISTRY}.`;
-  const recording = [`${prefix}>`, "marmot.changes-1"].map(async (subjects) => {
+  const recording = [`${prefix}>`, `${DIRECT_PREFIX}>`, "marmot.changes-1"].map(async (subjects) => {
     for await (const message of connection.subscribe(subjects)) {
       if (message.data.length === 0) continue;
-      if (!message.subject.startsWith(prefix)) recordMessage(samples, message.data);
+      if (message.subject.startsWith(DIRECT_PREFIX)) recordDirectResponse(samples, message.data);
+      else if (!message.subject.startsWith(prefix)) recordMessage(samples, message.data);
       else samples.add(`registry/${message.subject.slice(prefix.length)}`, parseValue(message.string()));
     }
   });
   await connection.flush();
   return { [Symbol.asyncDispose]: async () => void await Promise.all([connection.close(), ...recording]) };
+}
+
+/** A response to a verification is a bare frame unless it passes through the stream. */
+function recordDirectResponse(samples: Samples, frame: Uint8Array): void {
+  const header = parseHeader(decodeFrame(frame)[0]!.changes[0]!.values[0] as Uint8Array);
+  samples.add(`message/verify-${header.kind}`, { header, base64: Buffer.from(frame).toString("base64"), isBare: true });
 }
 
 function recordMessage(samples: Samples, data: Uint8Array): void {
