@@ -1,7 +1,5 @@
 /** Carries out the plan of a resync, once another node's snapshot has arrived. See resync_plan.ts. */
 import type { Database } from "../core/database_interface.ts";
-import type { Problems } from "../core/problems.ts";
-import type { Runtime } from "../core/runtime_interface.ts";
 import type { ApplyTransaction } from "../replication/apply/transaction.ts";
 import { DiscardedRows } from "../replication/lease/discarded_rows.ts";
 import { Rewind } from "../replication/lease/rewind.ts";
@@ -25,19 +23,15 @@ import {
 } from "../sqlite/metadata/resync_state.ts";
 import { writeSettledTicket } from "../sqlite/metadata/rewind_state.ts";
 import { writeOldChanges } from "../sqlite/metadata/unsent_entries.ts";
-import type { NodePlace } from "../state/data_directory.ts";
 import { setResyncing } from "../state/resync_marker.ts";
 import { recordSetAside } from "../state/set_aside.ts";
 import { findLastTicket, findLeasedBatch, hasWorkAfter, isLeaseInUse } from "../wire/lease_records.ts";
+import type { NodeContext } from "./context.ts";
 import type { LostChanges } from "./lost_changes.ts";
 import type { OwnAccepted, PublishedEntries } from "./published_entries.ts";
 import { choosePlan, type ResyncFacts, type ResyncPlan } from "./resync_plan.ts";
 
-export interface ResyncContext {
-  readonly place: NodePlace;
-  readonly runtime: Runtime;
-  readonly problems: Problems;
-  readonly signal: AbortSignal;
+export interface ResyncContext extends NodeContext {
   /** True on a read-only replica, where a resync may discard rows that were written without triggers. */
   readonly readOnly: boolean;
   /** Saves a copy of the database, and returns its path. */

@@ -18,7 +18,7 @@ import { open, rename } from "node:fs/promises";
 import { dirname, resolve } from "node:path";
 import process from "node:process";
 import { clearTimeout, setTimeout } from "node:timers";
-import { errorCode } from "../core/errors.ts";
+import { errorCode, unlessFailing } from "../core/errors.ts";
 import { closeOnExit, PRIVATE_DIRECTORY_MODE, PRIVATE_FILE_MODE } from "./files.ts";
 import { inheritOwner } from "./inherited_owner.ts";
 
@@ -133,11 +133,7 @@ export function createDirectoryDurably(path: string, mode: number = PRIVATE_DIRE
 
 /** Makes the creation, renaming and removal of a directory's entries durable. */
 export function syncDirectory(path: string): void {
-  try {
-    syncFile(path);
-  } catch (error) {
-    if (!isDirectorySyncUnsupported(error)) throw error;
-  }
+  unlessFailing(() => syncFile(path), isDirectorySyncUnsupported);
 }
 
 const dueDirectorySyncs = new Map<string, Promise<void>>();

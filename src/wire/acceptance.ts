@@ -5,6 +5,7 @@
  * rejected if it is stale: another origin's leased batch has followed its basis. The decision depends only on earlier
  * messages in the stream, so all nodes reach the same result.
  */
+import type { StreamMessage } from "../core/change_stream_interface.ts";
 import type { Message, MessageHeader } from "./change.ts";
 import {
   applyLeaseRecord,
@@ -105,11 +106,7 @@ export class Acceptance {
 }
 
 /** A decoded stream message and its acceptance verdict, queued for apply. */
-export interface Delivery {
-  readonly sequence: number;
-  /** The time at which the stream stored the message, in Unix milliseconds. */
-  readonly time: number;
-  readonly data: Uint8Array;
+export interface Delivery extends StreamMessage {
   readonly message: Message;
   readonly verdict: Verdict;
 }
