@@ -1,13 +1,12 @@
 /** The jobs that move pending inserts out of the way of queued or parked changes, or of a snapshot's rows. */
-import type { Database } from "../../core/database_interface.ts";
-import { readForeignKeys } from "../../sqlite/catalog/foreign_keys.ts";
 import { readSchema, type Table } from "../../sqlite/catalog/introspect.ts";
 import { takeCollidingTables } from "../../sqlite/changelog/initial_entries.ts";
-import { openDatabase, unlessRejected } from "../../sqlite/driver/connection.ts";
+import { openDatabase } from "../../sqlite/driver/connection.ts";
 import { fold, id } from "../../sqlite/driver/quote.ts";
 import { IdMoves, type MovedRow } from "../../sqlite/image/move_ids.ts";
 import {
   createRecordTest,
+  listAdoptedOrphans,
   listCollisions,
   type PendingInsert,
   readDeletedInserts,
@@ -138,21 +137,8 @@ export function renumberForSnapshot(context: JobContext, snapshotPath: string): 
     };
     // Children look equal until their parents have moved.
     while ([...installed.captured].filter(separate).length > 0);
-    reportAdoptedOrphans(context, installed, snapshot);
+    for (const fields of listAdoptedOrphans(db, installed, snapshot)) context.events.push(["orphansAdopted", fields]);
   });
-}
-
-/** A restored file can reuse the ID of a row that the cluster has deleted. */
-function reportAdoptedOrphans({ db, events }: JobContext, { captured }: InstalledState, snapshot: Database): void {
-  for (const { from, to, columns: [column] } of readForeignKeys(snapshot)) {
-    const inserts = captured.has(to) ? [...readPendingInserts(db, captured.get(to)!).keys()] : [];
-    if (inserts.length === 0) continue;
-    const sql = `SELECT DISTINCT ${id(column!)} FROM ${id(from)} WHERE ${id(column!)} IN
-      (SELECT value FROM json_each(?) WHERE value NOT IN (SELECT rowid FROM ${id(to)}))`;
-    // The snapshot may lack the parent table.
-    const ids = unlessRejected(() => snapshot.prepare(sql))?.all(`[${inserts.join()}]`) ?? [];
-    if (ids.length > 0) events.push(["orphansAdopted", { table: from, column: column!, values: ids.join(", ") }]);
-  }
 }
 
 export interface LostRowsJob {

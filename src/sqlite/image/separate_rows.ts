@@ -3,6 +3,8 @@
  * theirs. See docs/internals/ids.md#renumbering.
  */
 import type { Database } from "../../core/database_interface.ts";
+import type { LogFields } from "../../core/runtime_interface.ts";
+import { readForeignKeys } from "../catalog/foreign_keys.ts";
 import { MAX_ID_BLOCK } from "../../core/defaults.ts";
 import { OP_DELETE, OP_INSERT, type SqlValue } from "../../wire/change.ts";
 import { areSeparateInserts, type IdOrigin, isSameStamp, unmarkStamp } from "../../wire/id_origin.ts";
@@ -65,6 +67,19 @@ export function readDeletedInserts(db: Database, table: Table, gap: GapRows): Se
 export function readPendingDeletes(db: Database, { name, key }: Table): Set<bigint> {
   const select = `SELECT ${id(valueColumn(key[0]!))} FROM main.${id(logName(name))} WHERE op = ${OP_DELETE}`;
   return new Set(db.prepare(select).all().flat() as bigint[]);
+}
+
+/** Lists a snapshot's orphans that reference pending inserts. A restored file can reuse the ID of a deleted row. */
+export function listAdoptedOrphans(db: Database, { captured }: InstalledState, snapshot: Database): LogFields[] {
+  return readForeignKeys(snapshot).flatMap(({ from, to, columns: [column] }) => {
+    const inserts = captured.has(to) ? [...readPendingInserts(db, captured.get(to)!).keys()] : [];
+    if (inserts.length === 0) return [];
+    const sql = `SELECT DISTINCT ${id(column!)} FROM ${id(from)} WHERE ${id(column!)} IN
+      (SELECT value FROM json_each(?) WHERE value NOT IN (SELECT rowid FROM ${id(to)}))`;
+    // The snapshot may lack the parent table.
+    const ids = unlessRejected(() => snapshot.prepare(sql))?.all(`[${inserts.join()}]`) ?? [];
+    return ids.length === 0 ? [] : { table: from, column, values: ids.join(", ") };
+  });
 }
 
 /** A table in an image or a snapshot. */
