@@ -46,7 +46,7 @@ interface RespondingNode extends ReportSource {
   /** Called for each poll of a command that waits for this node's cursors. */
   readonly onAwaited?: () => void;
   /** Returns another object after the file was replaced. */
-  readonly replication?: () => object;
+  readonly replication?: () => { hurryBookkeeping(): Promise<void> };
   /** Returns the committed cursors, even while a resync keeps the shards out of the status. */
   readonly readCursors?: () => readonly number[] | undefined;
 }
@@ -125,6 +125,7 @@ export async function respondToStatusPolls(registry: Registry, node: RespondingN
     if (last && ((await readLatestReport(registry, last.id))?.time ?? "") < last.time) entry.requestUpdate();
     const isAwaited = pollId.startsWith(WAITING_POLL_PREFIX);
     if (isAwaited) node.onAwaited?.();
+    await node.replication?.().hurryBookkeeping();
     const durable = await syncCursors(node, SYNC_TIMEOUT_MS);
     if (node.signal.aborted) return;
     const report = { ...createReport(registry, node, pollId), durable };

@@ -12,7 +12,14 @@ import { readFreeBytes } from "../runtime/free_space.ts";
 import { sqliteProblem } from "../sqlite/driver/connection.ts";
 import { readBackupFile } from "../state/backup_file.ts";
 import { findDatabase } from "../state/data_directory.ts";
-import { combineLeases, findPause, listStops, readStatusInProcess, type StatusReport } from "../state/status.ts";
+import {
+  combineLeases,
+  findPause,
+  listStops,
+  readStatusInProcess,
+  requestStatus,
+  type StatusReport,
+} from "../state/status.ts";
 import type { ClusterCache } from "./cluster_cache.ts";
 import type { Facts } from "./dashboard_concerns.ts";
 import { decideVerdicts, describeNodes, findWeakestQuorum } from "./dashboard_verdicts.ts";
@@ -30,7 +37,10 @@ const MAX_REPLICAS_AGE_MS = 15_000;
 const MAX_STORE_CHECK_AGE_MS = 120_000;
 
 /** The schema is examined only after it has changed, and no check reads the application's rows. */
-export function readExaminedReport(node: Node): Promise<ExaminedStatus> {
+export async function readExaminedReport(node: Node): Promise<ExaminedStatus> {
+  // A device deletes its published entries when it is asked.
+  const { mayBeOffline, commitWait } = node.status();
+  if (mayBeOffline !== undefined && commitWait === "application") await requestStatus(findDatabase(node.dbPath, false));
   return retryWhileLocked(() => {
     const [report, schemaKey] = readStatusInProcess(node.dbPath, node.status(), readSchemaKey, 0);
     return addFindings(report, DEFAULT_SETTINGS, { busyTimeoutMs: 0, schemaKey });

@@ -48,6 +48,7 @@ export class ApplyScheduler {
   private readonly failures = new ShardFailures();
   /** The applier's count of withdrawals, and the cursors when it was seen to grow. */
   private withdrawn: { readonly count: number; readonly cursors: readonly number[] } = { count: 0, cursors: [] };
+  private isObserved = false;
   private applyAfter = 0;
   private rowsAppliedAt = -Infinity;
   /** True if time that was lost waiting for the lock has canceled the pause after the last transaction. */
@@ -58,6 +59,14 @@ export class ApplyScheduler {
   constructor(private readonly options: ApplySchedulerOptions) {
     this.limits = new BookkeepingLimits(options);
     this.delays = new ApplyDelayMonitor(options.problems);
+  }
+
+  /** Lets a device do its bookkeeping as early as other nodes, because somebody is about to count its pending changes. */
+  async hurry(): Promise<void> {
+    if (this.waitReason !== "application") return;
+    this.isObserved = true;
+    this.options.wake();
+    await this.options.runtime.clock.sleep(0, new AbortController().signal);
   }
 
   countPostponed(shard: number): number {
@@ -93,7 +102,7 @@ export class ApplyScheduler {
 
   /** Runs at most one transaction. Returns 0 if it did, and otherwise the time to wait. */
   private applyNext(subscribers: readonly Subscriber[]): number {
-    const { runtime: { clock }, gaps, lease, migrations } = this.options;
+    const { runtime: { clock }, gaps, lease, migrations, link, wal } = this.options;
     const now = clock.now();
     this.waitReason = undefined;
     if (lease.fence.isFenced || subscribers.every(({ queue }) => queue.length === 0)) return Infinity;
@@ -103,7 +112,8 @@ export class ApplyScheduler {
     const isBookkeeping = this.isBookkeeping(subscribers, now);
     const isLone = isBookkeeping && this.limits.allowsLoneWriter(now, this.rowsAppliedAt);
     const isAwaited = () => isBookkeeping ? !isLone && this.limits.isExceeded : this.isAwaited(subscribers[0]!);
-    const kind = isLone ? "loneWriter" : isBookkeeping ? "bookkeeping" : undefined;
+    const isSlow = link.broker?.registry.isDevice && !this.isObserved && !this.limits.isExceeded && wal.hasConnections;
+    const kind = isLone ? (isSlow ? "device" : "loneWriter") : isBookkeeping ? "bookkeeping" : undefined;
     const wait = migrations.needsLease ? undefined : gaps.decide(isAwaited, this.describePacing(queues, now), kind);
     this.waitReason = wait?.reason;
     if (wait?.reason === "application") this.postpone(subscribers);
@@ -145,6 +155,7 @@ export class ApplyScheduler {
     metadataBackup.savePositions(engine.nodeId, engine.resumablePositions);
     const { changes, ms, isSplit } = result;
     this.ackBatcher.reset();
+    this.isObserved = false;
     if (subscribers.every((_, shard) => this.countPostponed(shard) === 0)) this.limits.reset();
     const count = engine.applier.withdrawals;
     if (count > this.withdrawn.count) this.withdrawn = { count, cursors: engine.cursors };

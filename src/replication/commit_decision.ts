@@ -3,6 +3,7 @@
  * window, but a window cannot protect a deferred transaction that starts while Marmot holds the write lock. See
  * docs/internals/pacing.md.
  */
+import { SLOW_WRITE_DELAY_MS } from "../core/defaults.ts";
 import type { CommitWaitReason } from "../state/commit_request.ts";
 
 /** The interval at which a wait is reconsidered if no event announces its end. */
@@ -18,6 +19,8 @@ export const PATIENCE = {
   /** Nothing announces the end of work without the lease, so only a pause shows it. */
   bookkeeping: { idleMs: 750, maxMs: 30_000 },
   loneWriter: { idleMs: 750, maxMs: 600_000 },
+  /** A lone writer that also spares its memory card, by waiting for at least SLOW_WRITE_DELAY_MS. */
+  device: { idleMs: 750, maxMs: 600_000 },
 } as const;
 
 /** The reason for keeping a commit away from the application for more than a moment. */
@@ -73,6 +76,7 @@ export function computeShortWorkEnd(startedAt: number, maxDelayMs: number): numb
 function computeDueTime(now: number, postponement: Postponement): number {
   const { kind, since, isAwaited, work, lastAppCommitAt, hasOpenTransaction } = postponement;
   if (isAwaited) return now;
+  if (kind === "device" && now < since + SLOW_WRITE_DELAY_MS) return since + SLOW_WRITE_DELAY_MS;
   const { idleMs, maxMs } = PATIENCE[kind];
   // Leased work may be about to write for the first time.
   const idleAt = Math.max(lastAppCommitAt, work.length > 0 ? since : -Infinity) + idleMs;

@@ -44,7 +44,7 @@ export class Housekeeping {
     if (repairDelayMs <= 0) this.dueAt = now;
     this.conflictLogger.logIfDue(now, () => engine.takeConflictCounts());
     this.reportSuccess(now);
-    metadataBackup.update(engine.installed.version, commits.lastCommits.own);
+    metadataBackup.update(engine.installed.version, Math.max(commits.lastCommits.own, commits.lastAppCommitAt));
 
     const delayMs = Math.min(idleMs, repairDelayMs);
     // Emptying the WAL takes the write lock.

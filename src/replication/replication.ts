@@ -406,6 +406,10 @@ export class Replication {
     };
   }
 
+  hurryBookkeeping(): Promise<void> {
+    return this.parts.apply.hurry();
+  }
+
   status(): NodeStatus {
     return this.parts.reporter.status();
   }

@@ -51,8 +51,10 @@ export class StatusReporter {
 
   answerRequests(signal: AbortSignal): void {
     const { place, runtime: { clock, log, answerRequests } } = this.options;
-    const answer = () => {
+    const answer = async () => {
       linkDemand.record();
+      await this.options.apply.hurry();
+      signal.throwIfAborted();
       this.file.writeNow(clock.now(), this.status());
     };
     const onError = (error: unknown) => log.debug("cannot answer status requests", { error: String(error) });

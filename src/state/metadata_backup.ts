@@ -156,7 +156,7 @@ export class MetadataBackup {
   /**
    * Updates the backup if it is out of date and an update is due.
    * @param version The schema version.
-   * @param committedAt The time at which this node last advanced a cursor.
+   * @param committedAt The time of the latest commit.
    * @param isFinal True at shutdown, when the update is not deferred.
    */
   update(version: number, committedAt: number, isFinal = false): void {
