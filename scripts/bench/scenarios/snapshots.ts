@@ -2,7 +2,7 @@
 import { copyFile, mkdir, open, rm, stat } from "node:fs/promises";
 import { tmpdir } from "node:os";
 import { basename, dirname, join } from "node:path";
-import { readFreeBytes } from "../../../src/broker/server/disk_space.ts";
+import { readFreeBytes } from "../../../src/runtime/free_space.ts";
 import { freePort } from "../../../tests/harness/nats.ts";
 import { startProgram } from "../../../tests/harness/process.ts";
 import { type TempFolder, tempFolder } from "../../../tests/harness/tmp.ts";
@@ -49,7 +49,7 @@ export const SNAPSHOTS: Scenario = {
     const { litestream, log } = run;
     if (litestream === undefined) log("Skipping Litestream: not found in PATH. Use --litestream PATH.");
     const results: Measurement[] = [];
-    const free = await readFreeBytes(tmpdir());
+    const free = readFreeBytes(tmpdir());
     for (const size of chooseSizes(run)) {
       if (size * GB * DISK_USAGE_FACTOR > free) {
         log(`Skipping ${size} GB: it requires ${size * DISK_USAGE_FACTOR} GB of free disk space.`);
