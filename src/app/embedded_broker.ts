@@ -14,7 +14,8 @@ import { Gateway, type GatewayBackend } from "../broker/gateway/server.ts";
 import { GatewayStore } from "../broker/gateway/store.ts";
 import { readMemberKeys } from "../broker/server/authorized_keys.ts";
 import { ClusterMonitor, QuorumStatus } from "../broker/server/cluster_monitor.ts";
-import { type BrokerCandidate, ClusterPlanStore, hashSecret } from "../broker/server/cluster_topology.ts";
+import { sha256Hex } from "../core/sha256.ts";
+import { type BrokerCandidate, ClusterPlanStore } from "../broker/server/cluster_topology.ts";
 import { getBrokerFiles, readBrokerState, writeBrokerState } from "../broker/server/files.ts";
 import { findStablePort, probePort, reservePort } from "../broker/server/ports.ts";
 import type { HostPort } from "../broker/server/server_config.ts";
@@ -282,7 +283,7 @@ export class EmbeddedBroker implements LocalBroker {
       },
       receive: (secret) => {
         // A matching digest also authenticates the sender.
-        if (hashSecret(secret) !== this.#plans.read()?.digest) return false;
+        if (sha256Hex(secret) !== this.#plans.read()?.digest) return false;
         this.#plans.writeSecret(secret);
         this.changes.notify();
         return true;

@@ -1,11 +1,11 @@
 /** Joins a cluster by invitation and saves the membership, so that later starts need no flags. */
-import { createHash } from "node:crypto";
 import { existsSync, rmSync } from "node:fs";
 import { basename, dirname, join } from "node:path";
 import type { Broker } from "../core/broker_interface.ts";
 import { findEmbeddedOnlyOptions } from "../config/validate.ts";
 import { type EffectiveConfig, nameAsGiven } from "../config/effective.ts";
 import { BrokerUnreachableError, errorMessage, EXIT, MarmotError } from "../core/errors.ts";
+import { sha256Hex } from "../core/sha256.ts";
 import { readOptionFile } from "../runtime/files.ts";
 import { type DatabasePaths, resolveDatabasePaths } from "../state/database_paths.ts";
 import { type MemberFile, readFormerMember, readMemberFile, retireMemberFile } from "../state/membership_file.ts";
@@ -80,7 +80,7 @@ export async function resolveMembership(
   }
   const former = readFormerMember(folder)?.invitation;
   const invitation = readInvitation(config.join, existing !== undefined || former !== undefined, log);
-  const invitationHash = createHash("sha256").update(invitation?.secret ?? "").digest("hex");
+  const invitationHash = sha256Hex(invitation?.secret ?? "");
   // The node has since become the only broker, so a leftover --join flag is ignored. Its file may now contain an
   // invitation that this node has issued.
   if (before === undefined && former !== undefined) {

@@ -4,11 +4,11 @@
  * during a rolling deploy.
  */
 import { Buffer } from "node:buffer";
-import { createHash } from "node:crypto";
 import { join } from "node:path";
 import process from "node:process";
 import type { Offer, Opening } from "../core/forwarding_interface.ts";
 import type { ContestedRows, ProxyReport, RouteChanges } from "../core/proxy_report.ts";
+import { sha256Hex } from "../core/sha256.ts";
 import type {
   AcquireOptions,
   LeaseUse,
@@ -184,7 +184,7 @@ export interface Address extends Disposable {
 /** @param folder the data directory, whose permissions restrict the channel to its owner */
 export function openAddress(folder: string, platform: string = process.platform): Address {
   const path = platform === "win32"
-    ? `\\\\.\\pipe\\marmot-${createHash("sha256").update(folder.toLowerCase()).digest("hex")}`
+    ? `\\\\.\\pipe\\marmot-${sha256Hex(folder.toLowerCase())}`
     : join(folder, SOCKET_NAME);
   if (Buffer.byteLength(path) <= MAX_SOCKET_PATH_BYTES) return { path, [Symbol.dispose]: () => {} };
   const directory = platform === "linux" ? openShortPath(folder) : linkShortPath(folder);

@@ -5,11 +5,11 @@
  * key of its own, and the poller receives all of them at once. Versions up to 0.3, and custom registries without `put`
  * and `onWrite`, only have the roll call: each node updates the directory by compare-and-set, one after the other.
  */
-import { createHash } from "node:crypto";
 import { Alarm, sleepUntilWoken } from "../core/async.ts";
 import type { Registry } from "../core/broker_interface.ts";
 import { jsonKey, RegistryKey, supportsKeys, supportsWatch, textKey } from "../core/registry_client.ts";
 import type { Clock, Runtime } from "../core/runtime_interface.ts";
+import { sha256Hex } from "../core/sha256.ts";
 import { runTask } from "../core/task_runner.ts";
 import { listFaults } from "../state/faults.ts";
 import { buildReport, hasSameIdentity, type NodeReport, type ReportSource, selectReported } from "./node_report.ts";
@@ -62,7 +62,7 @@ function getReportKey(id: string): RegistryKey<NodeReport | undefined> {
 }
 
 function digestIds(nodes: readonly NodeReport[]): string {
-  return createHash("sha256").update(nodes.map(({ id }) => id).sort().join()).digest("hex").slice(0, DIGEST_DIGITS);
+  return sha256Hex(nodes.map(({ id }) => id).sort().join()).slice(0, DIGEST_DIGITS);
 }
 
 function createReport(registry: Registry, node: ReportSource, pollId: string | null): NodeReport {

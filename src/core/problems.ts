@@ -5,7 +5,7 @@
 import { type EventCode, EVENTS } from "./events.ts";
 import type { FaultCode } from "./fault_codes.ts";
 import { getOrCreate } from "./maps.ts";
-import type { Clock, Log, LogFields } from "./runtime_interface.ts";
+import type { LogContext, LogFields } from "./runtime_interface.ts";
 
 /** Limits the lines that one condition logs per window, however often it recurs or changes its reason. */
 const MAX_LINES_PER_WINDOW = 10;
@@ -14,11 +14,6 @@ const LOG_WINDOW_MS = 600_000;
 const OUTAGE_GRACE_MS = 30_000;
 /** More outages per window are a fault, however short they are. */
 const MAX_BRIEF_OUTAGES = 5;
-
-interface ProblemContext {
-  readonly clock: Pick<Clock, "now">;
-  readonly log: Log;
-}
 
 export interface Subject {
   readonly subject: "node" | "broker" | "shard" | "table";
@@ -111,7 +106,7 @@ export class Condition {
 
   constructor(
     readonly options: ConditionOptions,
-    private readonly context: ProblemContext,
+    private readonly context: LogContext,
     private readonly owner: Pick<Problems, "sharesBroker">,
   ) {}
 
@@ -171,7 +166,7 @@ export class Problems {
   private readonly conditions = new Map<string, Condition>();
   private readonly eventCounts = new Map<string, EventCount>();
 
-  constructor(private readonly context: ProblemContext) {}
+  constructor(private readonly context: LogContext) {}
 
   /** Returns the condition with this subject and log message, creating it on first use. */
   condition(options: ConditionOptions): Condition {

@@ -1,5 +1,5 @@
 /** Reports the progress, rate and remaining time of a long operation, on the log's progress display or as log lines. */
-import type { Clock, Log, LogFields, Progress, ProgressReport } from "./runtime_interface.ts";
+import type { Log, LogContext, LogFields, Progress, ProgressReport } from "./runtime_interface.ts";
 
 const UPDATE_INTERVAL_MS = 250;
 /** Shorter operations log nothing. */
@@ -10,11 +10,6 @@ const RATE_WINDOW_MS = 20_000;
 /** On a slow link, chunks complete so rarely that the period must be longer. */
 const MIN_SAMPLES = 10;
 
-export interface ProgressContext {
-  readonly clock: Pick<Clock, "now">;
-  readonly log: Log;
-}
-
 /** Polls an operation's progress until it is disposed. */
 export class ProgressReporter implements Disposable {
   private readonly startedAt: number;
@@ -22,7 +17,7 @@ export class ProgressReporter implements Disposable {
   private nextLineAt: number;
   private samples: { readonly at: number; readonly done: number }[] = [];
 
-  constructor(private readonly context: ProgressContext, private readonly read: () => Progress) {
+  constructor(private readonly context: LogContext, private readonly read: () => Progress) {
     this.startedAt = context.clock.now();
     this.nextLineAt = this.startedAt + FIRST_LINE_AFTER_MS;
     this.recordSample(this.startedAt, read().amount?.done);
@@ -73,7 +68,7 @@ export class ProgressReporter implements Disposable {
 }
 
 /** Runs an operation that cannot measure its progress, and reports the elapsed time. */
-export async function withProgress<T>(context: ProgressContext, task: string, operation: () => Promise<T>): Promise<T> {
+export async function withProgress<T>(context: LogContext, task: string, operation: () => Promise<T>): Promise<T> {
   using _progress = new ProgressReporter(context, () => ({ task }));
   return await operation();
 }

@@ -122,3 +122,8 @@ export interface Runtime {
   /** Absent, or returns undefined, if the platform cannot detect file opens. */
   openings?(dbPath: string): FileOpenWatcher | undefined;
 }
+
+export interface LogContext {
+  readonly clock: Pick<Clock, "now">;
+  readonly log: Log;
+}

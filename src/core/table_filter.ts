@@ -210,10 +210,6 @@ export function isExcludedByUser(table: string, { include, exclude }: TablePatte
   return isListed(exclude) || (include.length > 0 && !isListed(include));
 }
 
-export function hasFixedColumns(table: string, { fixedColumns = [] }: TablePatterns): boolean {
-  return fixedColumns.some((pattern) => matches(table, pattern));
-}
-
 export function matchesAny(table: string, patterns: readonly string[]): boolean {
   return patterns.some((pattern) => matches(table, pattern));
 }

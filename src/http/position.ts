@@ -1,17 +1,10 @@
 /** Implements /readyz, /position and /wait, which let clients wait for a node to catch up and read their own writes. */
 import { setTimeout as sleep } from "node:timers/promises";
 import { errorMessage } from "../core/errors.ts";
-import { joinPositions, splitPosition } from "../core/position.ts";
+import { formatPosition, joinPositions, type Position, splitPosition } from "../core/position.ts";
 import { linkDemand } from "../runtime/link_demand.ts";
 import type { Node } from "../node/node.ts";
-import {
-  formatPosition,
-  isReached,
-  parsePosition,
-  type Position,
-  readPositionFromFile,
-  waitFailedError,
-} from "../state/position.ts";
+import { isReached, parsePosition, readPositionFromFile, waitFailedError } from "../state/position.ts";
 import { getReachedSequence, type NodeStatus } from "../state/status.ts";
 import { listNotReadyReasons, readReport } from "./dashboard_state.ts";
 

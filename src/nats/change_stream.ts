@@ -1,5 +1,4 @@
 /** Implements a shard's change stream on JetStream. */
-import { createHash } from "node:crypto";
 import { setTimeout as sleep } from "node:timers/promises";
 import { jetstream, type JetStreamClient, type JetStreamManager, type StreamInfo } from "@nats-io/jetstream";
 import type {
@@ -12,6 +11,7 @@ import type {
   Subscription,
 } from "../core/change_stream_interface.ts";
 import { StreamGapError } from "../core/errors.ts";
+import { sha256Hex } from "../core/sha256.ts";
 import { buildAgeUpdate, readMaxAgeMs } from "./age_retention.ts";
 import { hedgedRequest } from "./hedged_request.ts";
 import type { NatsLink } from "./connection.ts";
@@ -222,7 +222,7 @@ export class JetStreamChangeStream implements ChangeStream {
     // Query the leader instead of using a direct get, because a lagging replica would report the message as missing.
     const stored = await this.#readMessage(sequence);
     if (stored === undefined) return undefined;
-    const digest = createHash("sha256").update(stored.data).digest("hex").slice(0, 2 * DIGEST_BYTES);
+    const digest = sha256Hex(stored.data).slice(0, 2 * DIGEST_BYTES);
     return { digest, time: parseTimestamp(stored.timestamp) };
   }
 

@@ -1,5 +1,4 @@
 /** Implements the broker interface on NATS JetStream. */
-import { createHash } from "node:crypto";
 import { jetstreamManager } from "@nats-io/jetstream";
 import {
   type Broker,
@@ -9,6 +8,7 @@ import {
 } from "../core/broker_interface.ts";
 import { EXIT, MarmotError } from "../core/errors.ts";
 import type { Log } from "../core/runtime_interface.ts";
+import { sha256Hex } from "../core/sha256.ts";
 import { JetStreamChangeStream } from "./change_stream.ts";
 import { connectNats, type NatsLink } from "./connection.ts";
 import { fitRetention } from "./disk_retention.ts";
@@ -137,7 +137,7 @@ async function openStreams(link: NatsLink, given: BrokerOptions, log: Log, main?
 
 /** The digest keeps names apart that differ only in characters that a stream's name cannot have. */
 function buildAuxiliaryPrefixes({ streamPrefix, subjectPrefix }: StreamsOptions, name: string) {
-  const digest = createHash("sha256").update(name).digest("hex").slice(0, 8);
+  const digest = sha256Hex(name).slice(0, 8);
   const suffix = `_${name.replace(/\W+/g, "_").slice(0, 24)}_${digest}`;
   return { streamPrefix: streamPrefix + suffix, subjectPrefix: subjectPrefix + suffix };
 }

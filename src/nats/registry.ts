@@ -1,5 +1,4 @@
 /** Implements the registry, the cluster's shared state, as a KV bucket. */
-import { createHash } from "node:crypto";
 import { jetstream, type JetStreamManager, type StreamInfo } from "@nats-io/jetstream";
 import { Kvm } from "@nats-io/kv";
 import type { Msg } from "@nats-io/transport-node";
@@ -7,6 +6,7 @@ import type { Lease, Registry, TablePlacement } from "../core/broker_interface.t
 import { DEFAULT_REPLICAS } from "../core/defaults.ts";
 import { EXIT, MarmotError, unlessFailing } from "../core/errors.ts";
 import type { Log } from "../core/runtime_interface.ts";
+import { sha256Hex } from "../core/sha256.ts";
 import type { NatsLink } from "./connection.ts";
 import { failTo, JETSTREAM, jetStreamCode, wrapJetStreamError } from "./errors.ts";
 import { KvStore } from "./kv_store.ts";
@@ -272,7 +272,7 @@ export class KvRegistry implements Registry {
 
 /** Hashes the table name, because it may contain characters that are invalid in a key. */
 function placementKey(table: string): string {
-  return `placement.${createHash("sha256").update(table).digest("hex")}`;
+  return `placement.${sha256Hex(table)}`;
 }
 
 /** Parses a placement entry. Entries from older versions have no `home`, which then defaults to the table itself. */

@@ -17,6 +17,7 @@ import { monitorAbandonedTables } from "./abandoned_tables.ts";
 import { observeBackup } from "./backup_observer.ts";
 import type { RunningContext } from "./context.ts";
 import { monitorLocalMigrations } from "./local_migrations.ts";
+import type { NodeOptions } from "./options.ts";
 import { monitorRetention } from "./retention_monitor.ts";
 import type { Resync } from "./resync.ts";
 import { monitorStandstill } from "./standstill.ts";
@@ -46,14 +47,9 @@ interface Backup {
   finish(): Promise<boolean>;
 }
 
-export interface TaskSettings {
-  readonly snapshots?: SnapshotPlan | undefined;
+export interface TaskSettings extends Pick<NodeOptions, "snapshots" | "snapshotEveryMs" | "verifyEveryMs"> {
   /** Required with `snapshots`. */
   readonly createBackup?: ((plan: SnapshotPlan, broker: Broker, node: BackupContext) => Backup) | undefined;
-  /** The interval between snapshots cached in the broker. Only used without `snapshots`. */
-  readonly snapshotEveryMs?: number | undefined;
-  /** The interval between verifications. Defaults to one day. */
-  readonly verifyEveryMs?: number | undefined;
 }
 
 export class BackgroundTasks {

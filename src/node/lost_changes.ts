@@ -34,11 +34,14 @@ const PEER_DELAY_MS = 2_000;
 /** Keeps the registry entry below the size limit of a message. */
 const MAX_RECORDED_MOVES = 10_000;
 
-interface LostChangesContext extends RecoveryContext {
+export interface LostChangesContext extends RecoveryContext {
   readonly replication: Replication;
   readonly problems: Problems;
+  /** True on a read-only replica, where a resync may discard rows that were written without triggers. */
   readonly readOnly: boolean;
+  /** Saves a copy of the database, and returns its path. */
   readonly keepCopy: (db: Database) => Promise<string>;
+  /** Runs a database operation, retrying while the database is locked. */
   readonly retryDatabase: <T>(action: () => T) => Promise<T>;
 }
 

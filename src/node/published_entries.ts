@@ -31,7 +31,7 @@ import {
 import type { SentFrame, SentLog } from "../state/sent_log.ts";
 import { DISCARDED_FILE } from "../state/set_aside.ts";
 import type { LastAccepted } from "../wire/acceptance.ts";
-import { readFrameSeqs } from "../wire/message_codec.ts";
+import { readFrameSeqs } from "../wire/frame_codec.ts";
 
 /** The last message that the cluster has accepted from this node, by shard. */
 export type OwnAccepted = readonly (LastAccepted | undefined)[];

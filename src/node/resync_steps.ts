@@ -27,18 +27,13 @@ import { setResyncing } from "../state/resync_marker.ts";
 import { recordSetAside } from "../state/set_aside.ts";
 import { findLastTicket, findLeasedBatch, hasWorkAfter, isLeaseInUse } from "../wire/lease_records.ts";
 import type { NodeContext } from "./context.ts";
-import type { LostChanges } from "./lost_changes.ts";
+import type { LostChanges, LostChangesContext } from "./lost_changes.ts";
 import type { OwnAccepted, PublishedEntries } from "./published_entries.ts";
 import { choosePlan, type ResyncFacts, type ResyncPlan } from "./resync_plan.ts";
 
-export interface ResyncContext extends NodeContext {
-  /** True on a read-only replica, where a resync may discard rows that were written without triggers. */
-  readonly readOnly: boolean;
-  /** Saves a copy of the database, and returns its path. */
-  readonly keepCopy: (db: Database) => Promise<string>;
+export interface ResyncContext
+  extends NodeContext, Pick<LostChangesContext, "readOnly" | "keepCopy" | "retryDatabase"> {
   readonly lease: NodeWriteLease;
-  /** Runs a database operation, retrying while the database is locked. */
-  readonly retryDatabase: <T>(action: () => T) => Promise<T>;
 }
 
 export class ResyncSteps {

@@ -2,6 +2,7 @@
  * Schedules verification, which compares tables across all nodes. One node at a time runs it periodically at low
  * priority, and `marmot verify` starts it on request. See docs/internals/repair.md.
  */
+import type { NodeReport } from "../cluster/node_report.ts";
 import { errorMessage } from "../core/errors.ts";
 import type { Broker, Registry } from "../core/broker_interface.ts";
 import type { RowDifference, VerificationResult } from "../replication/repair/verification.ts";
@@ -347,11 +348,8 @@ class CommitTracker {
   }
 }
 
-interface Member {
-  readonly id: string;
-  readonly name: string;
+interface Member extends Pick<NodeReport, "id" | "name" | "incomplete"> {
   readonly runs: boolean;
-  readonly incomplete?: readonly string[] | undefined;
 }
 
 /** One verification run and its progress reports. */

@@ -1,14 +1,13 @@
 /** Reports a problem while the node is connected but its backlog does not advance. */
 import { sleepUnlessAborted } from "../core/async.ts";
-import type { Broker } from "../core/broker_interface.ts";
 import type { ChangeStream, StreamState } from "../core/change_stream_interface.ts";
 import { errorMessage } from "../core/errors.ts";
 import { type Condition, msSince, type Problems } from "../core/problems.ts";
 import type { Runtime } from "../core/runtime_interface.ts";
 import { timeUntilTick } from "../core/ticks.ts";
 import type { Engine } from "./engine.ts";
+import type { LeaseLink } from "./lease/context.ts";
 import { type BacklogSample, StallDetector } from "./stream/stall_detector.ts";
-import type { Subscriber } from "./stream/subscriber.ts";
 
 const SAMPLE_INTERVAL_MS = 2_000;
 const ADVICE = "Check the link to the broker, and that no other process holds the database lock.";
@@ -18,10 +17,7 @@ const REASONS = {
 };
 
 /** The part of `BrokerLink` that the monitor reads. */
-interface MonitoredLink {
-  readonly broker: Broker | undefined;
-  readonly isConnected: boolean;
-  readonly subscribers: readonly Subscriber[];
+interface MonitoredLink extends LeaseLink {
   readonly streamStates: ReadonlyMap<ChangeStream, StreamState>;
 }
 

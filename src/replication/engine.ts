@@ -17,7 +17,7 @@ import type { ChangeStream } from "../core/change_stream_interface.ts";
 import { RepairCoordinator } from "./repair/coordinator.ts";
 import { RestoreBarrier } from "./repair/restore_barrier.ts";
 import { ForeignKeyRepair } from "./repair/foreign_key_repair.ts";
-import { type CommitWindowRunner, RepairContext, SchemaChangedError } from "./repair/context.ts";
+import { type CommitWindowRunner, type EngineComponents, RepairContext, SchemaChangedError } from "./repair/context.ts";
 import type { Verification, VerificationPlan } from "./repair/verification.ts";
 import type { Database, Statement } from "../core/database_interface.ts";
 import type { Problems } from "../core/problems.ts";
@@ -45,7 +45,7 @@ import { Publisher } from "./stream/publisher.ts";
 import { computeMessageDigest } from "./stream/subscriber.ts";
 import type { Delivery, LastAccepted } from "../wire/acceptance.ts";
 import { bytesToHex } from "../wire/bytes.ts";
-import { decodeFrame } from "../wire/message_codec.ts";
+import { decodeFrame } from "../wire/frame_codec.ts";
 import type { ReplicationSettings } from "./settings.ts";
 import { type MigrationView, NO_MIGRATION } from "./apply/migration_view.ts";
 
@@ -105,10 +105,7 @@ export type InstallSettings = Pick<
   "allNames" | "keylessTables" | MirrorSetting | "mergePolicy" | "undo"
 >;
 
-interface LoadedSchema {
-  readonly applier: Applier;
-  readonly mapping: TableMapping;
-}
+type LoadedSchema = Pick<EngineComponents, "applier" | "mapping">;
 
 /** Call `install` until it returns true before using any member that depends on the schema. */
 export class Engine {

@@ -2,7 +2,7 @@
 import { truncateSync } from "node:fs";
 import { open } from "node:fs/promises";
 import { ProgressReporter } from "../core/progress.ts";
-import type { Clock, Log } from "../core/runtime_interface.ts";
+import type { Runtime } from "../core/runtime_interface.ts";
 import type { Store } from "../core/store_interface.ts";
 import { type Chunk, chunkName, damagedSnapshotError, type Manifest } from "./manifest.ts";
 import { ChunkCompressor, ChunkWriter, releaseBuffer } from "./chunk_workers.ts";
@@ -14,10 +14,8 @@ const CONCURRENCY = 3;
 /** After each chunk, a throttled upload sleeps this many times as long as the chunk took. */
 const IDLE_FACTOR = 4;
 
-export interface TransferContext {
+export interface TransferContext extends Pick<Runtime, "clock" | "log"> {
   readonly store: Store;
-  readonly clock: Clock;
-  readonly log: Log;
   readonly signal: AbortSignal;
 }
 

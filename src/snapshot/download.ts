@@ -46,16 +46,12 @@ export async function stageSnapshot(
       switchToWal(db);
     }
   } catch (cause) {
-    const error = isDiskFull(cause) ? diskFullError(to, cause) : cause;
+    const error = errorCode(cause) === "ENOSPC" ? diskFullError(to, cause) : cause;
     const isTransient = context.signal.aborted || error instanceof BrokerUnreachableError ||
       (error instanceof MarmotError && error.exitCode === EXIT.failure);
     if (!isTransient) rmSync(tempPath, { force: true });
     throw toCommandError(to, error);
   }
-}
-
-function isDiskFull(error: unknown): boolean {
-  return errorCode(error) === "ENOSPC";
 }
 
 function diskFullError(to: string, cause: unknown): MarmotError {

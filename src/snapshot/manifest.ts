@@ -1,6 +1,6 @@
 /** Defines the snapshot manifest and the layout of snapshots in a store. */
-import { createHash } from "node:crypto";
 import { EXIT, MarmotError, unlessFailing } from "../core/errors.ts";
+import { sha256Hex } from "../core/sha256.ts";
 import type { Store } from "../core/store_interface.ts";
 import type { TableState } from "../sqlite/copy/table_states.ts";
 import { CHANGED_PATHS_TABLE } from "../core/table_filter.ts";
@@ -91,10 +91,6 @@ export function chunkName(id: string, index: number): string {
 
 function chunkListName(id: string): string {
   return `${CHUNKS_DIRECTORY}/${id}/list${SUFFIX}`;
-}
-
-export function sha256Hex(data: Uint8Array): string {
-  return createHash("sha256").update(data).digest("hex");
 }
 
 /** Completes a snapshot by writing its chunk list and then its manifest. */

@@ -38,7 +38,7 @@ import { keepOwner } from "../runtime/inherited_owner.ts";
 import { describeOwner } from "../runtime/permissions.ts";
 import { markDamaged } from "./damage_marker.ts";
 import { originalPath } from "../runtime/original_database.ts";
-import { requireVisible, resolveDatabasePaths } from "./database_paths.ts";
+import { type DatabasePaths, requireVisible, resolveDatabasePaths } from "./database_paths.ts";
 import { hasInternalTables } from "../sqlite/catalog/internal_tables.ts";
 
 const GROUP_WRITE_BIT = 0o020;
@@ -50,11 +50,7 @@ const GROUP_ACCESS_WARNING =
   "it open; add Marmot's user to the database file's group";
 
 /** The location of a node's database and data directory. */
-export interface NodePlace {
-  /** The real path of the database file, with symbolic links resolved. */
-  readonly dbPath: string;
-  /** The data directory, `<db>-marmot`, which has mode 0700. */
-  readonly folder: string;
+export interface NodePlace extends DatabasePaths {
   /** True if the database file did not exist and was just created. */
   readonly created: boolean;
 }

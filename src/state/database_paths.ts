@@ -8,7 +8,9 @@ import { describeOwner, isDenied } from "../runtime/permissions.ts";
 export const JOIN_FILE = "join.json";
 
 export interface DatabasePaths {
+  /** The real path of the database file, with symbolic links resolved. */
   readonly dbPath: string;
+  /** The data directory, `<db>-marmot`, which has mode 0700. */
   readonly folder: string;
 }
 

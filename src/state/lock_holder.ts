@@ -1,8 +1,8 @@
 /** Names the holder of a node's lock, so that a restarted node can be distinguished from a copy of its machine. */
-import { createHash } from "node:crypto";
 import { readFileSync, statSync } from "node:fs";
 import { uptime } from "node:os";
 import { unlessFailing } from "../core/errors.ts";
+import { sha256Hex } from "../core/sha256.ts";
 import { formatNodeName, lockFilePath, type NodePlace } from "./data_directory.ts";
 
 const BOOT_ID_FILE = "/proc/sys/kernel/random/boot_id";
@@ -17,7 +17,7 @@ const LOCK_ID_DIGITS = 12;
  */
 export function identifyLockHolder(place: NodePlace): string {
   const file = statSync(lockFilePath(place), { bigint: true, throwIfNoEntry: false });
-  const digest = createHash("sha256").update(`${identifyBoot()} ${file?.dev} ${file?.ino}`).digest("hex");
+  const digest = sha256Hex(`${identifyBoot()} ${file?.dev} ${file?.ino}`);
   return `${formatNodeName(place.dbPath)}, lock ${digest.slice(0, LOCK_ID_DIGITS)}`;
 }
 

@@ -22,8 +22,6 @@ import { findUncapturedRows, type UncapturedRows } from "../sqlite/mirror/instal
 import { describeStartup, readStartupStep, waitForStartup } from "./startup.ts";
 import { countDebts } from "../sqlite/changelog/sum_debts.ts";
 
-export { formatPosition, type Position };
-
 /** Number of leading digits of the cluster ID in a position, which is enough to distinguish clusters. */
 const CLUSTER_ID_DIGITS = 8;
 /** Used for clusters that have no ID because they were created with a custom registry. */

@@ -8,7 +8,7 @@ import { join } from "node:path";
 import { DeferredSync } from "../runtime/atomic_file.ts";
 import { PRIVATE_FILE_MODE, readBytesIfExists, readIfExists } from "../runtime/files.ts";
 import type { LastAccepted } from "../wire/acceptance.ts";
-import { entriesOnly } from "../wire/message_codec.ts";
+import { stripFrameValues } from "../wire/frame_codec.ts";
 
 /** The file is rotated at this size. The previous file is kept until the next rotation. */
 const MAX_FILE_BYTES = 8 * 1024 * 1024;
@@ -49,7 +49,7 @@ export class SentLog {
   append(part: SentPart, frame: Uint8Array): void {
     try {
       this.prepareFile(part.epoch);
-      const record = encodeRecord(part, entriesOnly(frame));
+      const record = encodeRecord(part, stripFrameValues(frame));
       writeSync(this.file!, record, 0, record.length, null);
       this.size += record.length;
       this.sync.request(this.path("log"));

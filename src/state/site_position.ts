@@ -1,9 +1,7 @@
 /** Waits for the position of a whole site, from outside the node's process. */
-import { joinPositions, splitPosition } from "../core/position.ts";
+import { formatPosition, joinPositions, type Position, splitPosition } from "../core/position.ts";
 import {
-  formatPosition,
   parsePosition,
-  type Position,
   readPositionFromFile,
   waitForPosition,
   type WaitOptions,

@@ -39,7 +39,8 @@ import { describeBacklog, type FileBacklog, readBacklogReport } from "./file_bac
 import { COMMIT_WAITS, type CommitWaitReason } from "./commit_request.ts";
 import { type Fault, formatFault, listFaults } from "./faults.ts";
 import { findFullDisk } from "./full_disk.ts";
-import { formatPosition, readPosition } from "./position.ts";
+import { formatPosition } from "../core/position.ts";
+import { readPosition } from "./position.ts";
 import { PROXY_OUTCOMES, type ProxyReport, type ProxyStatus } from "../core/proxy_report.ts";
 import { readProxyReport } from "./proxy_report_file.ts";
 import { type LastVerified, readVerifyFile } from "./verify_report.ts";

@@ -1,6 +1,7 @@
 /** Records a takeover of a cluster's brokers, on the node that took over and on the node that it replaced. */
-import { createHash, randomUUID } from "node:crypto";
+import { randomUUID } from "node:crypto";
 import { join } from "node:path";
+import { sha256Hex } from "../core/sha256.ts";
 import { writeFileAtomic } from "../runtime/atomic_file.ts";
 import { readIfExists } from "../runtime/files.ts";
 import { readFormerMember, readMemberFile } from "./membership_file.ts";
@@ -12,7 +13,7 @@ export const REPLACED_CLUSTER_FILE = "replaced-cluster";
 
 /** Identifies a standalone broker by the CA certificate of its gateway, which both it and its members know. */
 export function computeBrokerId(authority: string): string {
-  return createHash("sha256").update(authority).digest("hex");
+  return sha256Hex(authority);
 }
 
 /** Returns the ID of the broker that this node has replaced, unless it has since joined another node. */

@@ -3,7 +3,8 @@ import { statSync } from "node:fs";
 import { join } from "node:path";
 import { ProgressReporter } from "../core/progress.ts";
 import { BACKLOG_INTERVAL_MS, describeBacklog, type FileBacklog, readBacklogReport } from "./file_backlog.ts";
-import { formatPosition, pollDatabase, readPosition, type WaitOptions } from "./position.ts";
+import { formatPosition } from "../core/position.ts";
+import { pollDatabase, readPosition, type WaitOptions } from "./position.ts";
 import { blocksPath } from "./site_file.ts";
 
 const countFiles = ({ unstored, unwritten, awaited }: FileBacklog) => unstored + unwritten + (awaited ?? 0);

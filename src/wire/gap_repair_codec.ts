@@ -6,7 +6,7 @@
  */
 import { malformedMessage } from "./bytes.ts";
 import type { Message, TableChanges, TableShape } from "./change.ts";
-import { decodeFrame } from "./message_codec.ts";
+import { decodeFrame } from "./frame_codec.ts";
 
 const LENGTH_BYTES = 4;
 const DIGEST_BYTES = 8;

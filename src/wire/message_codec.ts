@@ -16,19 +16,6 @@ import { type Message, MESSAGE_KINDS } from "./change.ts";
 import { readLeaseRecord, writeLeaseRecord } from "./lease_records.ts";
 import { MessageFormatError } from "../core/errors.ts";
 
-export {
-  decodeFrame,
-  encodeFrame,
-  FrameEncoder,
-  hasPatches,
-  omitsValues,
-  readFrameSeqs,
-  readFrameShapes,
-  readUncompressedSize as unpackedSize,
-  stripFrameValues as entriesOnly,
-  type TableSeqs,
-} from "./frame_codec.ts";
-
 /** The version of messages that contain row changes. Version 1, whose frames lack affinities, is still readable. */
 export const CHANGES_VERSION = 2;
 /**

@@ -22,7 +22,8 @@ import { type RunningNode, startNode } from "../../src/node/node.ts";
 import { openDirectoryEvents } from "../../src/parts/uploads/directory_events.ts";
 import { systemClock, systemRuntime } from "../../src/runtime/system_runtime.ts";
 import { createFileTables } from "../../src/parts/uploads/sqlite/file_tables.ts";
-import { BLOCK_BYTES, BlockStore, digestOf } from "../../src/parts/uploads/block_store.ts";
+import { sha256Hex } from "../../src/core/sha256.ts";
+import { BLOCK_BYTES, BlockStore } from "../../src/parts/uploads/block_store.ts";
 import { startNatsServer } from "../harness/nats.ts";
 import { createRecordingLog } from "../harness/recording_log.ts";
 import { soakOnly } from "../harness/soak.ts";
@@ -286,7 +287,7 @@ testPair("a damaged block is fetched again, and a lost store is refilled from th
   const photo = await a.upload("photo", 0.5);
   await b.expect("photo", photo);
   await until(async () => await a.countTransit() === 0);
-  const digest = digestOf(photo);
+  const digest = sha256Hex(photo);
   fs.writeFileSync(b.store.locate(digest), randomBytes(photo.length));
   await a.request(() => fs.copyFileSync(a.at("photo"), a.at("copy")));
   await b.expect("copy", photo);
@@ -298,7 +299,7 @@ testPair("a damaged block is fetched again, and a lost store is refilled from th
 testPair("a block is removed once no row has named it, and no node has asked for it, for a while", async (a, b) => {
   await Promise.all([a.start(), b.start()]);
   const digests: string[] = [];
-  for (const path of ["kept", "wanted", "unused"]) digests.push(digestOf(await a.upload(path, 0.25)));
+  for (const path of ["kept", "wanted", "unused"]) digests.push(sha256Hex(await a.upload(path, 0.25)));
   await until(async () => await a.countTransit() === 0);
   await b.request(() => ["wanted", "unused"].forEach((path) => fs.rmSync(b.at(path))));
   for (let pass = 0; pass < 3; pass++) await b.sync["upkeep"].removeUnused();

@@ -3,7 +3,8 @@ import assert from "node:assert/strict";
 import { mkdirSync } from "node:fs";
 import { test } from "node:test";
 import { EmbeddedBroker, parseServerAddress } from "../../src/app/embedded_broker.ts";
-import { ClusterPlanStore, hashSecret } from "../../src/broker/server/cluster_topology.ts";
+import { sha256Hex } from "../../src/core/sha256.ts";
+import { ClusterPlanStore } from "../../src/broker/server/cluster_topology.ts";
 import {
   getBrokerFiles,
   loadOrCreatePublicKey,
@@ -56,7 +57,7 @@ test("the first node of a cluster moves to another port if its own was taken whi
   const [plans, secret] = [new ClusterPlanStore(folder.file("first")), "s".repeat(32)];
   const keys = await Promise.all(["b", "c"].map((name) => loadOrCreatePublicKey(folder.file(name))));
   const members = keys.map((key) => ({ key, name: key, addresses: [], authority: "" }));
-  plans.write({ id: "x", digest: hashSecret(secret), members, users: [], ready: true });
+  plans.write({ id: "x", digest: sha256Hex(secret), members, users: [], ready: true });
   plans.writeSecret(secret);
   await using first = await startBroker(folder.file("first"), other.port);
   assert.notEqual(first.port, other.port);

@@ -12,7 +12,8 @@ import { setTimeout as sleep } from "node:timers/promises";
 import { createGatewayCertificates } from "../../src/broker/gateway/certificate_authority.ts";
 import { GatewayStore } from "../../src/broker/gateway/store.ts";
 import { ROUTE_PROTOCOL } from "../../src/broker/gateway/tls_proxy.ts";
-import { ClusterPlanStore, hashSecret } from "../../src/broker/server/cluster_topology.ts";
+import { sha256Hex } from "../../src/core/sha256.ts";
+import { ClusterPlanStore } from "../../src/broker/server/cluster_topology.ts";
 import { getBrokerFiles, loadOrCreatePublicKey } from "../../src/broker/server/files.ts";
 import { GATEWAY_SERVER_NAME } from "../../src/nats/address.ts";
 import { createTlsAdapter } from "../../src/runtime/tls.ts";
@@ -85,7 +86,7 @@ async function startWithPeer(node: Awaited<ReturnType<typeof joinNode>>, port: n
   const plans = new ClusterPlanStore(node.folder);
   const self = await loadOrCreatePublicKey(getBrokerFiles(node.folder).credentials);
   const members = [self, "peer"].map((key) => ({ key, name: key, addresses: [`${host}:${port}`], authority }));
-  plans.write({ id: "test", digest: hashSecret(SECRET), members, users: [], ready: true });
+  plans.write({ id: "test", digest: sha256Hex(SECRET), members, users: [], ready: true });
   plans.writeSecret(SECRET);
   await node.start();
   await node.marmot!.waitFor(/Waiting for the/);

@@ -14,7 +14,8 @@ import { GapRows } from "../../src/sqlite/metadata/gap_rows.ts";
 import { logOvertakenRows } from "../../src/sqlite/metadata/overtaken_rows.ts";
 import { Acceptance } from "../../src/wire/acceptance.ts";
 import { toDisplayValue } from "../../src/wire/change.ts";
-import { decodeFrame, decodeMessage } from "../../src/wire/message_codec.ts";
+import { decodeFrame } from "../../src/wire/frame_codec.ts";
+import { decodeMessage } from "../../src/wire/message_codec.ts";
 import { type TempFolder, tempFolder } from "../harness/tmp.ts";
 
 const FIXTURE: { holder: string; other: string; messages: string[] } = JSON.parse(

@@ -3,7 +3,8 @@ import assert from "node:assert/strict";
 import { Buffer } from "node:buffer";
 import { readFileSync } from "node:fs";
 import { test } from "node:test";
-import { decodeFrame, decodeMessage, encodeFrame, encodeMessage } from "../../src/wire/message_codec.ts";
+import { decodeFrame, encodeFrame } from "../../src/wire/frame_codec.ts";
+import { decodeMessage, encodeMessage } from "../../src/wire/message_codec.ts";
 
 const FIXTURE = JSON.parse(readFileSync(new URL("formats/omitted_values.json", import.meta.url), "utf8"));
 

@@ -4,7 +4,7 @@ import { randomBytes } from "node:crypto";
 import { readdirSync, readFileSync, writeFileSync } from "node:fs";
 import { DatabaseSync } from "node:sqlite";
 import { test } from "node:test";
-import { sha256Hex } from "../../src/snapshot/manifest.ts";
+import { sha256Hex } from "../../src/core/sha256.ts";
 import { ChannelClient } from "../../src/channel/client.ts";
 import { systemClock } from "../../src/runtime/system_runtime.ts";
 import { waitUntil } from "../harness/cluster.ts";

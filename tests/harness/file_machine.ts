@@ -13,7 +13,7 @@ import { systemClock, systemRuntime } from "../../src/runtime/system_runtime.ts"
 import { createFileHooks } from "../../src/parts/uploads/part.ts";
 import { SiteLease } from "../../src/parts/site/site_lease.ts";
 import { createFileTables } from "../../src/parts/uploads/sqlite/file_tables.ts";
-import { digestOf } from "../../src/parts/uploads/block_store.ts";
+import { sha256Hex } from "../../src/core/sha256.ts";
 import { createRecordingLog } from "./recording_log.ts";
 
 const NO_LATE_DATABASES = {
@@ -86,7 +86,7 @@ export class FileMachine implements AsyncDisposable {
   readTree(): Map<string, string> {
     const paths = this.directories.flatMap((name) => fs.readdirSync(this.at(name)).map((entry) => `${name}/${entry}`));
     const files = paths.filter((path) => !path.includes("/.marmot-") && fs.lstatSync(this.at(path)).isFile());
-    return new Map(files.map((path) => [path, digestOf(fs.readFileSync(this.at(path)))]));
+    return new Map(files.map((path) => [path, sha256Hex(fs.readFileSync(this.at(path)))]));
   }
 
   hasRow(path: string): boolean {

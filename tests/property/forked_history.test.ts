@@ -1,7 +1,8 @@
 /** Tests the running hash on simulated sidecars. The simulation fails any history in which it raises a false alarm. */
 import assert from "node:assert/strict";
 import { test } from "node:test";
-import { decodeMessage, encodeFrame, encodeMessage } from "../../src/wire/message_codec.ts";
+import { encodeFrame } from "../../src/wire/frame_codec.ts";
+import { decodeMessage, encodeMessage } from "../../src/wire/message_codec.ts";
 import { Random } from "../harness/random.ts";
 import { NO_FAULTS } from "../harness/simulation/link.ts";
 import { SidecarCluster } from "../harness/simulation/sidecar/cluster.ts";

@@ -27,6 +27,7 @@ import {
   openJetStreamSession,
   waitForReplicas,
 } from "./migrate_streams.ts";
+import { sha256Hex } from "../../core/sha256.ts";
 import {
   type BrokerCandidate,
   BROKERS_KEY,
@@ -35,7 +36,6 @@ import {
   type ClusterPlan,
   ClusterPlanStore,
   compareDurability,
-  hashSecret,
   parseTopology,
   updateTopology,
   withShrinkTo,
@@ -217,7 +217,7 @@ export class ClusterSeed {
     const secret = randomBytes(SECRET_BYTES).toString("base64url");
     const plan: ClusterPlan = {
       id: randomBytes(ID_BYTES).toString("hex"),
-      digest: hashSecret(secret),
+      digest: sha256Hex(secret),
       members: [self, ...others],
       users: [],
       ready: false,

@@ -1,12 +1,12 @@
 /** Proves that a node owns a public nkey, with a signature that is valid at only one gateway. */
 import { Buffer } from "node:buffer";
-import { createHash } from "node:crypto";
 import { nkeys } from "@nats-io/transport-node";
 import { unlessFailing } from "../../core/errors.ts";
+import { sha256Hex } from "../../core/sha256.ts";
 
 /** Returns the text to sign. It is part of the join protocol and must not change. */
 function buildStatement(authority: string): Uint8Array {
-  return Buffer.from(`marmot node at the door ${createHash("sha256").update(authority).digest("hex")}`);
+  return Buffer.from(`marmot node at the door ${sha256Hex(authority)}`);
 }
 
 /** Signs a proof with the node's nkey seed, for the gateway that has this CA certificate. */

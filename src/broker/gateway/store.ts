@@ -2,12 +2,13 @@
  * Stores a gateway's certificates, invitations, members and revocations in the data directory. Each record is a
  * separate file that is written or deleted atomically, so `marmot invite` and the running node need no lock.
  */
-import { createHash, randomBytes } from "node:crypto";
+import { randomBytes } from "node:crypto";
 import { constants, existsSync, fchownSync, openSync, rmSync, statSync } from "node:fs";
 import { join } from "node:path";
 import process from "node:process";
 import * as v from "valibot";
 import { errorCode } from "../../core/errors.ts";
+import { sha256Hex } from "../../core/sha256.ts";
 import { formatHostPort, type HostPort } from "../server/server_config.ts";
 import type { GatewayCertificates } from "./certificate_authority.ts";
 import { createDirectoryDurably, writeFileAtomic } from "../../runtime/atomic_file.ts";
@@ -246,5 +247,5 @@ export class GatewayStore {
 
 /** Only this digest of an invitation's secret is stored. */
 export function computeInvitationId(secret: string): string {
-  return createHash("sha256").update(secret).digest("hex");
+  return sha256Hex(secret);
 }

@@ -2,12 +2,12 @@
  * Defines the topology of an automatic broker cluster: the `brokers` registry entry and each node's local copy of the
  * cluster plan. The property names in the schemas are stored formats.
  */
-import { createHash } from "node:crypto";
 import { existsSync, readFileSync, rmSync } from "node:fs";
 import { join } from "node:path";
 import * as v from "valibot";
 import type { Registry } from "../../core/broker_interface.ts";
 import { RegistryKey } from "../../core/registry_client.ts";
+import { sha256Hex } from "../../core/sha256.ts";
 import { findStablePort } from "./ports.ts";
 import { createDirectoryDurably, writeFileAtomic } from "../../runtime/atomic_file.ts";
 import { BROKERS_KEY_NAME, CLUSTER_SIZE } from "../../nats/replica_count.ts";
@@ -88,10 +88,6 @@ export type ClusterPlan = v.InferOutput<typeof clusterPlanSchema>;
 export type BrokerTopology = v.InferOutput<typeof topologySchema>;
 /** The loopback addresses on which a clustered broker listens. */
 export type BrokerPorts = v.InferOutput<typeof portsSchema>;
-
-export function hashSecret(secret: string): string {
-  return createHash("sha256").update(secret).digest("hex");
-}
 
 export function parseTopology(text: string | undefined): BrokerTopology {
   return v.parse(topologySchema, text === undefined ? { offers: [] } : JSON.parse(text));
@@ -250,7 +246,7 @@ export class ClusterPlanStore {
   secret({ digest }: ClusterPlan): string | undefined {
     const path = join(this.path, "cluster-secret");
     const secret = existsSync(path) ? readFileSync(path, "utf8").trim() : "";
-    return hashSecret(secret) === digest ? secret : undefined;
+    return sha256Hex(secret) === digest ? secret : undefined;
   }
 
   writeSecret(secret: string): void {

@@ -176,9 +176,11 @@ export function parsePeerId(name: string): string | undefined {
 }
 
 export interface InspectorTarget {
+  /** The URL for local clients. It does not change when the server is restarted. */
   readonly url: string;
-  /** The file with the nkey seed of the system account's user. */
+  /** The file that contains the nkey seed of the system account's user, which can query the whole cluster. */
   readonly systemCredentialsFile: string;
+  /** The TLS options for local clients, or undefined if they do not use TLS. */
   readonly tls?: NatsTls | undefined;
 }
 

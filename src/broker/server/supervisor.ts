@@ -6,6 +6,7 @@ import { errorMessage } from "../../core/errors.ts";
 import type { Log } from "../../core/runtime_interface.ts";
 import type { NatsTls } from "../../nats/options.ts";
 import { systemClock } from "../../runtime/system_runtime.ts";
+import type { InspectorTarget } from "./cluster_view.ts";
 import { type NatsServerBinary, requireNatsServer } from "./find_binary.ts";
 import { BrokerCertificate, type CertificateFiles } from "./certificate.ts";
 import { extractNatsServer, findBundledNatsServer } from "./bundled_binary.ts";
@@ -90,19 +91,13 @@ export interface ServerOptions {
   readonly signal?: AbortSignal | undefined;
 }
 
-export interface EmbeddedServer {
+export interface EmbeddedServer extends InspectorTarget {
   /** The permanent server name, which identifies the broker within a cluster. */
   readonly name: string;
-  /** The URL for local clients. It does not change when the server is restarted. */
-  readonly url: string;
   /** The file that contains the clients' nkey user seed. */
   readonly credentialsFile: string;
-  /** The file that contains the nkey seed of the system account's user, which can query the whole cluster. */
-  readonly systemCredentialsFile: string;
   readonly version: string;
   readonly certificate?: BrokerCertificate | undefined;
-  /** The TLS options for local clients, or undefined if they do not use TLS. */
-  readonly tls?: NatsTls | undefined;
   /** The process ID, or undefined while the server is down. */
   readonly pid: number | undefined;
   /** The number of automatic restarts. */

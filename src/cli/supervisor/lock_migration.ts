@@ -2,8 +2,8 @@
 import type { RemoteHold } from "../../channel/client.ts";
 import { sleepUnlessAborted } from "../../core/async.ts";
 import { EVENTS } from "../../core/events.ts";
-import { type ProgressContext, ProgressReporter } from "../../core/progress.ts";
-import type { Runtime } from "../../core/runtime_interface.ts";
+import { ProgressReporter } from "../../core/progress.ts";
+import type { LogContext, Runtime } from "../../core/runtime_interface.ts";
 import type { NodePlace } from "../../state/data_directory.ts";
 import { STATUS_LAG_MS } from "../../state/health_check.ts";
 import { findAdvancingMigration, setTimeoutAfterMigration } from "../../state/migration_status.ts";
@@ -16,7 +16,7 @@ const CONFIRM_TIMEOUT_MS = 600_000;
 export async function releaseWithProgress(
   hold: RemoteHold,
   { dbPath }: NodePlace,
-  runtime: ProgressContext,
+  runtime: LogContext,
   stop: AbortSignal,
 ): Promise<void> {
   const stalled = new AbortController();

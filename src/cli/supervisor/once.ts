@@ -3,7 +3,6 @@
  * The first node to acquire the lease runs the command, and nodes that arrive while it runs wait for the result. A node
  * that arrives after the command has finished runs it again.
  */
-import { createHash } from "node:crypto";
 import { untilAborted } from "../../core/async.ts";
 import type { Broker, Registry } from "../../core/broker_interface.ts";
 import { errorMessage, EXIT, MarmotError } from "../../core/errors.ts";
@@ -11,6 +10,7 @@ import type { Clock, Runtime } from "../../core/runtime_interface.ts";
 import { pollUntil, retryBroker } from "../../core/retry.ts";
 import { type Heartbeat, withHeartbeat } from "../../core/heartbeat.ts";
 import { jsonKey, type RegistryKey } from "../../core/registry_client.ts";
+import { sha256Hex } from "../../core/sha256.ts";
 import { readClusterSchema, reportSchema } from "../../schema/admin.ts";
 import { readAppliedSchema } from "../../schema/cluster_schema.ts";
 import { openDatabase } from "../../sqlite/driver/connection.ts";
@@ -57,7 +57,7 @@ export class CommandLease {
     name: string,
     private readonly runtime: Runtime,
   ) {
-    const digest = createHash("sha256").update(name).digest("hex").slice(0, 32);
+    const digest = sha256Hex(name).slice(0, 32);
     this.key = jsonKey<LeaseRecord | undefined>(`${kind}.${digest}`, undefined);
     this.holder = bytesToHex(runtime.random.bytes(8));
   }

@@ -4,7 +4,7 @@ import type { Broker } from "../../core/broker_interface.ts";
 import { BrokerUnreachableError } from "../../core/errors.ts";
 import { retryBroker } from "../../core/retry.ts";
 import type { Runtime } from "../../core/runtime_interface.ts";
-import { digestOf } from "./block_store.ts";
+import { sha256Hex } from "../../core/sha256.ts";
 import { type BlockHolder, BlockPeers } from "./block_peers.ts";
 
 /** The folder of the blocks in the brokers' bucket. */
@@ -49,7 +49,7 @@ export class BlockFetcher implements Disposable {
 
   private async readFromPeer(id: string, digest: string): Promise<Uint8Array | undefined> {
     const data = await this.peers.read(id, digest);
-    return data !== undefined && digestOf(data) === digest ? data : undefined;
+    return data !== undefined && sha256Hex(data) === digest ? data : undefined;
   }
 
   /** The brokers come first, because they release a block only after nodes have it. */
@@ -58,7 +58,7 @@ export class BlockFetcher implements Disposable {
     let hasFailed = false;
     try {
       const data = blocks && await untilAborted(blocks.get(`${TRANSIT_FOLDER}/${digest}`, signal), signal);
-      if (data !== undefined && digestOf(data) === digest) return data;
+      if (data !== undefined && sha256Hex(data) === digest) return data;
     } catch (error) {
       signal.throwIfAborted();
       log.debug("cannot read a block from the brokers", { digest, error: String(error) });

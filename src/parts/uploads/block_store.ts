@@ -1,20 +1,16 @@
 /** Keeps the content of uploads in the data directory, as one file for each block, named by its SHA-256. */
 import { Buffer } from "node:buffer";
-import { createHash, randomUUID } from "node:crypto";
+import { randomUUID } from "node:crypto";
 import { existsSync, type Stats, statSync } from "node:fs";
 import { readdir, readFile, rm } from "node:fs/promises";
 import { dirname, join } from "node:path";
 import { unlessMissing } from "../../core/errors.ts";
+import { sha256Hex } from "../../core/sha256.ts";
 import { createDirectoryDurably, writeFileAtomicAsync } from "../../runtime/atomic_file.ts";
 import { blocksPath } from "../../state/site_file.ts";
 
 /** Only a file's last block is shorter. */
 export const BLOCK_BYTES: number = 2 ** 20;
-
-/** Returns the SHA-256 in hexadecimal. Web Crypto would use another thread, but nearly twice the CPU time. */
-export function digestOf(data: Uint8Array): string {
-  return createHash("sha256").update(data).digest("hex");
-}
 
 export function isDigest(text: string): boolean {
   return /^[0-9a-f]{64}$/.test(text);
@@ -40,7 +36,7 @@ export class BlockStore {
   /** Returns undefined if the block is missing. A damaged one is removed, so that the node fetches it again. */
   async read(digest: string): Promise<Uint8Array | undefined> {
     const data = await this.readUnverified(digest);
-    if (data === undefined || digestOf(data) === digest) return data;
+    if (data === undefined || sha256Hex(data) === digest) return data;
     await rm(this.locate(digest), { force: true });
     return undefined;
   }

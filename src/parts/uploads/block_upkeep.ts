@@ -6,7 +6,7 @@ import { untilAborted } from "../../core/async.ts";
 import type { Broker } from "../../core/broker_interface.ts";
 import { retryBroker } from "../../core/retry.ts";
 import { readFreeBytes } from "../../runtime/free_space.ts";
-import { digestOf } from "./block_store.ts";
+import { sha256Hex } from "../../core/sha256.ts";
 import { readPositionFromFile } from "../../state/position.ts";
 import { retryWhileBusy } from "./commits.ts";
 import { Slots } from "./concurrency.ts";
@@ -142,7 +142,7 @@ export class BlockUpkeep {
       const { file, stats } = directories.locateFile(path);
       if (stats === undefined) return;
       await readContent(file, stats, signal, async (block) => {
-        const digest = digestOf(block);
+        const digest = sha256Hex(block);
         if (missing.delete(digest)) await blocks.save(digest, block);
       });
     } catch (error) {

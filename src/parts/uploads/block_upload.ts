@@ -1,6 +1,7 @@
 /** Shares the blocks of one file, several at a time, and keeps the nodes from removing them before its row exists. */
 import { sleepUntilWoken } from "../../core/async.ts";
-import { BLOCK_BYTES, digestOf } from "./block_store.ts";
+import { sha256Hex } from "../../core/sha256.ts";
+import { BLOCK_BYTES } from "./block_store.ts";
 import type { SyncContext } from "./context.ts";
 
 /** Well below the time for which the nodes keep an unused block. */
@@ -48,7 +49,7 @@ export class BlockUpload implements Disposable {
   async add(block: Uint8Array): Promise<void> {
     const { blocks, clock } = this.context;
     if (this.errors.length > 0) throw this.errors[0];
-    const digest = digestOf(block);
+    const digest = sha256Hex(block);
     if (this.isFresh) this.advancedAt = clock.now();
     const offset = (this.digests.push(digest) - 1) * BLOCK_BYTES;
     // A file that cannot fit must not take the remaining space first.

@@ -3,7 +3,8 @@ import { existsSync, readdirSync, rmSync, statSync } from "node:fs";
 import { basename, dirname, join } from "node:path";
 import { errorMessage } from "../../core/errors.ts";
 import { FileTables } from "./sqlite/file_tables.ts";
-import { BlockStore, digestOf } from "./block_store.ts";
+import { sha256Hex } from "../../core/sha256.ts";
+import { BlockStore } from "./block_store.ts";
 import { placeFile } from "./apply.ts";
 import { Directories, isDirectoryPath, isPlainName, TEMPORARY_PREFIX } from "./directories.ts";
 import { placeDirectory } from "./directory_rows.ts";
@@ -30,7 +31,7 @@ export async function extractFiles(
   const results: ExtractedDirectory[] = [];
   const versions = tables.listVersions();
   // Marks a directory that was empty before an interrupted restore of the same files.
-  const markerName = TEMPORARY_PREFIX + digestOf(new TextEncoder().encode([...versions].join()));
+  const markerName = TEMPORARY_PREFIX + sha256Hex(new TextEncoder().encode([...versions].join()));
   for (const [name, paths] of Map.groupBy(versions.keys(), (path) => path.split("/")[0]!)) {
     if (!isPlainName(name)) {
       results.push({ path: home, files: 0, failures: paths.map((path) => `${path}: its path is not allowed`) });

@@ -1,8 +1,8 @@
 /** Takes back the local changes that must not be published, or that cannot be. */
-import { createHash } from "node:crypto";
 import type { Stats } from "node:fs";
 import { dirname, join, posix } from "node:path";
 import { errorMessage } from "../../core/errors.ts";
+import { sha256Hex } from "../../core/sha256.ts";
 import { OutcomeUnknownError } from "../../core/write_lease_interface.ts";
 import { createDirectoryDurably, moveEntry } from "../../runtime/atomic_file.ts";
 import type { SyncContext } from "./context.ts";
@@ -123,7 +123,7 @@ export class FileUndo {
     const { directories, displacedFolder, tables, log } = this.context;
     const [file, size] = [directories.toAbsolute(path), this.changes.stat(path)?.size];
     // The repetitions of an upload replace each other, because their copies would fill the disk.
-    const id = createHash("sha256").update(`${size} ${path}`).digest("hex").slice(0, 12);
+    const id = sha256Hex(`${size} ${path}`).slice(0, 12);
     const places = [join(displacedFolder, id, path), join(dirname(file), DISPLACED_PREFIX + id)];
     const isRenamed = oldName !== undefined && tables.find(oldName)?.size === size;
     if (isRenamed && this.changes.isMissing(oldName)) places.unshift(directories.toAbsolute(oldName));

@@ -5,7 +5,7 @@
  */
 import type { Change, TableChanges } from "../../wire/change.ts";
 import { isSameStamp } from "../../wire/id_origin.ts";
-import { readFrameSeqs } from "../../wire/message_codec.ts";
+import { readFrameSeqs } from "../../wire/frame_codec.ts";
 import type { ChangeLog } from "../../sqlite/changelog/change_log.ts";
 import type { TableMapping } from "./table_mapping.ts";
 

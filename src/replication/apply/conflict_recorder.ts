@@ -27,7 +27,7 @@ import {
   type TableChanges,
   type TableShape,
 } from "../../wire/change.ts";
-import { FrameEncoder } from "../../wire/message_codec.ts";
+import { FrameEncoder } from "../../wire/frame_codec.ts";
 import { computeRowDigest } from "../../wire/row_digest.ts";
 import { hashKey } from "../../wire/row_key.ts";
 import { describeLoss, Losers, type Loss, toLoggedRow } from "./losers.ts";

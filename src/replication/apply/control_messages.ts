@@ -15,7 +15,7 @@ import {
   type RepairRequestHeader,
   type RepairResponse,
 } from "../../wire/gap_repair_codec.ts";
-import { decodeFrame } from "../../wire/message_codec.ts";
+import { decodeFrame } from "../../wire/frame_codec.ts";
 import {
   decodeVerifyMessage,
   type RestoreBarrierMessage,
@@ -52,17 +52,19 @@ export interface RepairRangeItem {
   readonly tables: readonly TableChanges[];
 }
 
+/** An open repair request, with its decoded header and bucket digests. */
+export interface ReceivedRequest {
+  readonly request: OpenRepairRequest;
+  readonly header: RepairRequestHeader;
+  readonly digests: BigUint64Array;
+}
+
 /**
  * An event for the repair and verification protocols. It must be handled after the commit and before the next transaction, because its handler reads the tables at
  * that stream position.
  */
 export type ControlEvent =
-  | {
-    readonly kind: "repair request";
-    readonly request: OpenRepairRequest;
-    readonly header: RepairRequestHeader;
-    readonly digests: BigUint64Array;
-  }
+  | ({ readonly kind: "repair request" } & ReceivedRequest)
   | { readonly kind: "repair response"; readonly response: RepairResponse; readonly frame: Uint8Array }
   /** This node or another node has finished repairing the table. */
   | { readonly kind: "repair finished"; readonly table: string }

@@ -12,7 +12,7 @@ import type { LateChildren } from "./late_children.ts";
 import type { ParkedTables } from "./parked_tables.ts";
 import type { CursorStore } from "../../sqlite/metadata/cursors.ts";
 import type { Delivery } from "../../wire/acceptance.ts";
-import { readFrameShapes, unpackedSize } from "../../wire/message_codec.ts";
+import { readFrameShapes, readUncompressedSize } from "../../wire/frame_codec.ts";
 
 /** The maximum number of messages, and of received plus decoded bytes, prepared for one transaction. */
 const MAX_TRANSACTION_MESSAGES = 2_000;
@@ -199,7 +199,8 @@ export class MessagePreparer {
       }
     }
     // A control message has a transaction to itself, so its size limits nothing.
-    return { localEntries, needsDecoding: true, items, entries, bytes: kind === "changes" ? unpackedSize(payload) : 0 };
+    const bytes = kind === "changes" ? readUncompressedSize(payload) : 0;
+    return { localEntries, needsDecoding: true, items, entries, bytes };
   }
 }
 

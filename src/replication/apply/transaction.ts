@@ -1,5 +1,6 @@
 /** Holds the state of one apply transaction, which may span several shards. It is discarded on rollback. */
 import { assertInvariant } from "../../core/errors.ts";
+import { getOrCreate } from "../../core/maps.ts";
 import type { ChangeLog } from "../../sqlite/changelog/change_log.ts";
 import type { Cursor } from "../../sqlite/metadata/cursors.ts";
 import type { Delivery, LastAccepted } from "../../wire/acceptance.ts";
@@ -128,9 +129,8 @@ export class ApplyTransaction {
 
   /** Schedules the deletion of entries that were withdrawn, or that a snapshot already contains. */
   discardEntries(log: ChangeLog, seqs: readonly number[]): void {
-    const scheduled = this.deletions.get(log);
-    if (scheduled === undefined) this.deletions.set(log, [...seqs]);
-    else for (const seq of seqs) scheduled.push(seq);
+    const scheduled = getOrCreate(this.deletions, log, () => []);
+    for (const seq of seqs) scheduled.push(seq);
     this.deletionCount += seqs.length;
     this.rowCounters.count("out", log.shape.table, seqs.length);
     this.acknowledged.set(log, undefined);
@@ -159,9 +159,7 @@ export class ApplyTransaction {
   /** Deletes the acknowledged entries and returns the table's oldest remaining entry, or Infinity if there is none. */
   private findOldestPending(local: LocalTable): number {
     this.flushDeletions();
-    let oldest = this.oldest.get(local);
-    if (oldest === undefined) this.oldest.set(local, oldest = local.log.lowest() ?? Infinity);
-    return oldest;
+    return getOrCreate(this.oldest, local, () => local.log.lowest() ?? Infinity);
   }
 
   flushDeletions(): void {

@@ -8,7 +8,7 @@ import { type Change, OP_DELETE, OP_INSERT, type SqlValue } from "../../wire/cha
 import { markStamp } from "../../wire/id_origin.ts";
 import type { IdSequences } from "../../sqlite/metadata/id_partitions.ts";
 import { findLargeUnchanged } from "../../wire/patch.ts";
-import { FrameEncoder } from "../../wire/message_codec.ts";
+import { FrameEncoder } from "../../wire/frame_codec.ts";
 import type { Database } from "../../core/database_interface.ts";
 import { PublishBacklog } from "./publish_backlog.ts";
 import type { Clock } from "../../core/runtime_interface.ts";

@@ -42,10 +42,7 @@ export interface Waiter extends FollowOptions {
   readonly outcome: PromiseWithResolvers<LeaseHold>;
 }
 
-export interface Work extends FollowOptions {
-  readonly use: LeaseUse;
-  readonly holdLimitMs: number;
-  readonly since: number;
+export interface Work extends Omit<Waiter, "outcome"> {
   /** The installed schema version when the work began. */
   readonly schemaVersion: number;
   readonly lost: AbortController;

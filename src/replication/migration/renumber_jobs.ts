@@ -28,7 +28,7 @@ import { RowFinder } from "../../sqlite/catalog/table_reader.ts";
 import { ChangeFeedTable } from "../../sqlite/writer/change_feed_table.ts";
 import { copyValue, type Message, OP_DELETE, OP_INSERT, type TableChanges } from "../../wire/change.ts";
 import { readIdOrigin, unmarkStamp } from "../../wire/id_origin.ts";
-import { decodeFrame } from "../../wire/message_codec.ts";
+import { decodeFrame } from "../../wire/frame_codec.ts";
 import { serializeKey } from "../../wire/row_key.ts";
 import { type JobContext, writeInJob } from "./job_context.ts";
 

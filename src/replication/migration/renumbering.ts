@@ -2,7 +2,7 @@
 import type { Delivery } from "../../wire/acceptance.ts";
 import { concatBytes } from "../../wire/bytes.ts";
 import { unmarkStamp } from "../../wire/id_origin.ts";
-import { readFrameSeqs } from "../../wire/message_codec.ts";
+import { readFrameSeqs } from "../../wire/frame_codec.ts";
 import type { CollisionHandler } from "../apply/id_collisions.ts";
 import type { Components } from "../lease/components.ts";
 import type { MigrationJobs } from "./jobs.ts";

@@ -35,11 +35,8 @@ const NAME_COLUMN = /(name|title|label|slug|tag)$/i;
 type Row = readonly SqlValue[];
 
 /** A foreign key, resolved to column indexes in the child and parent tables. */
-interface Reference {
-  readonly columns: readonly number[];
+interface Reference extends Pick<Link, "columns" | "parentColumns" | "isIndexed"> {
   readonly parent: LocalTable;
-  readonly parentColumns: readonly number[];
-  readonly isIndexed: boolean;
 }
 
 interface ChildTable {

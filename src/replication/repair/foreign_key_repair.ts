@@ -22,7 +22,7 @@ import {
   type RepairRangeHeader,
   type RepairRequestHeader,
 } from "../../wire/gap_repair_codec.ts";
-import { encodeFrame } from "../../wire/message_codec.ts";
+import { encodeFrame } from "../../wire/frame_codec.ts";
 import { serializeKey } from "../../wire/row_key.ts";
 
 /** The times after a conflict at which to check. Child rows from other nodes may arrive late. */

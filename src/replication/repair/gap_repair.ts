@@ -25,7 +25,7 @@ import {
   type RepairResponse,
   writeDigests,
 } from "../../wire/gap_repair_codec.ts";
-import { decodeFrame, encodeFrame, unpackedSize } from "../../wire/message_codec.ts";
+import { decodeFrame, encodeFrame, readUncompressedSize } from "../../wire/frame_codec.ts";
 import { serializeKey } from "../../wire/row_key.ts";
 import { computeRowDigest } from "../../wire/row_digest.ts";
 import { BucketDigests, computeBucket, type RowProjection, STEP_ROWS } from "./bucket_digests.ts";
@@ -362,7 +362,7 @@ export class GapRepair {
     const header: RepairRangeHeader = { id: response.id, gap: this.gap.id, isLast };
     if (changes.length > 0 || isLast) {
       const frame = encodeFrame([{ ...shape, changes }]);
-      comparison.recordRangeSize(changes.length, unpackedSize(frame));
+      comparison.recordRangeSize(changes.length, readUncompressedSize(frame));
       this.node.send(this.gap.shard, { kind: "range", frame: encodePayload(header, frame), base: request.sequence });
       this.sentInEpoch = this.node.epoch(this.gap.shard);
     }

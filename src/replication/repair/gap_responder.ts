@@ -1,17 +1,12 @@
 /** Responds to other nodes' repair requests with the keys and digests of the rows in the buckets that differ. */
 import { getRootGapId } from "../../sqlite/metadata/capture_gaps.ts";
-import type { OpenRepairRequest } from "../../sqlite/metadata/repair_requests.ts";
 import { fold } from "../../sqlite/driver/quote.ts";
 import { type Change, OP_DELETE, type SqlValue } from "../../wire/change.ts";
-import {
-  encodePayload,
-  PARKED_ROW_DIGEST,
-  type RepairRequestHeader,
-  type RepairResponse,
-} from "../../wire/gap_repair_codec.ts";
-import { encodeFrame } from "../../wire/message_codec.ts";
+import { encodePayload, PARKED_ROW_DIGEST, type RepairResponse } from "../../wire/gap_repair_codec.ts";
+import { encodeFrame } from "../../wire/frame_codec.ts";
 import { computeRowDigest } from "../../wire/row_digest.ts";
 import { serializeKey } from "../../wire/row_key.ts";
+import type { ReceivedRequest } from "../apply/control_messages.ts";
 import { BucketDigests, computeBucket, type RowProjection, STEP_ROWS } from "./bucket_digests.ts";
 import type { RepairContext, RowSource, TableWithParkedRows } from "./context.ts";
 
@@ -31,13 +26,6 @@ const DELAY_SLOTS = 4;
 const CLONE_MIN_REQUESTS = 8;
 /** The polling interval for a request that cannot be served yet, because the local table differs or also has a gap. */
 const BLOCKED_POLL_INTERVAL_MS = 1_000;
-
-/** An open repair request, with its decoded header and bucket digests. */
-export interface ReceivedRequest {
-  readonly request: OpenRepairRequest;
-  readonly header: RepairRequestHeader;
-  readonly digests: BigUint64Array;
-}
 
 type StepResult = "more" | "done" | "waiting";
 

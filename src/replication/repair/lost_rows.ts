@@ -16,10 +16,10 @@ import { resendConflicts } from "../../sqlite/metadata/resync_state.ts";
 import {
   type Change,
   copyValue,
+  type Key,
   OP_DELETE,
   OP_INSERT,
   OP_UPDATE,
-  type SqlValue,
   type TableChanges,
 } from "../../wire/change.ts";
 import { type IdOrigin, readIdOrigin } from "../../wire/id_origin.ts";
@@ -34,8 +34,6 @@ import { type ChunkUpdate, columnIndexes, createDelete, DiffSource, diffTable, i
 const CHUNK_ROWS = 500;
 /** The upper half of the stamp of a republished change, which a node with more lost changes must not take for newer. */
 const REPUBLISHED = 0x6c6f7374n;
-
-type Key = readonly SqlValue[];
 
 /** A row that the cluster has written since the loss. */
 interface NewerRow {

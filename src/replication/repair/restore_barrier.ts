@@ -16,7 +16,7 @@ import { type LocalRestore, RestoreBarrierStore } from "../../sqlite/metadata/re
 import { schemaVersion } from "../../sqlite/catalog/introspect.ts";
 import type { Delivery } from "../../wire/acceptance.ts";
 import { OP_DELETE, OP_INSERT, type SqlValue, type TableChanges } from "../../wire/change.ts";
-import { decodeFrame } from "../../wire/message_codec.ts";
+import { decodeFrame } from "../../wire/frame_codec.ts";
 import { encodeVerifyMessage } from "../../wire/verify_codec.ts";
 import { serializeKey } from "../../wire/row_key.ts";
 

@@ -2,7 +2,7 @@
 import type { Clock } from "../../core/runtime_interface.ts";
 import { fold } from "../../sqlite/driver/quote.ts";
 import { sleepUntilWoken } from "../../core/async.ts";
-import type { SqlValue, TableShape } from "../../wire/change.ts";
+import type { Key, SqlValue, TableShape } from "../../wire/change.ts";
 import { type ChunkResponse, type KeyDigest, ROW_MISSING, ROW_PENDING } from "../../wire/verify_codec.ts";
 import { serializeKey } from "../../wire/row_key.ts";
 import { type ChunkExchange, MAX_QUEUED_MESSAGES, type Recipients } from "./chunk_exchange.ts";
@@ -40,8 +40,6 @@ const BUSY_RETRY_MS = 50;
 const MAX_TABLE_DIFFERENCES = 1_000;
 /** The maximum number of differing rows that the result lists. */
 const MAX_REPORTED_ROWS = 1_000;
-
-type Key = readonly SqlValue[];
 
 export interface VerificationPlan extends Recipients {
   /** The IDs of offline nodes. They are reported as not responding, without waiting for them. */

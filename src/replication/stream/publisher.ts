@@ -22,10 +22,11 @@ import { errorMessage } from "../../core/errors.ts";
 import type { Delivery, LastAccepted } from "../../wire/acceptance.ts";
 import type { MessageHeader, MessageKind } from "../../wire/change.ts";
 import type { LeaseRecord } from "../../wire/lease_records.ts";
-import { encodeMessage, hasPatches, MAX_HEADER_BYTES, omitsValues } from "../../wire/message_codec.ts";
+import { hasPatches, omitsValues } from "../../wire/frame_codec.ts";
+import { encodeMessage, MAX_HEADER_BYTES } from "../../wire/message_codec.ts";
 import type { ChangeStream } from "../../core/change_stream_interface.ts";
 import type { Condition, Problems } from "../../core/problems.ts";
-import type { Clock, CommitSync, Log } from "../../core/runtime_interface.ts";
+import type { CommitSync, Runtime } from "../../core/runtime_interface.ts";
 import type { SentLog } from "../../state/sent_log.ts";
 import { LinkCapacity } from "./link_capacity.ts";
 
@@ -80,12 +81,10 @@ interface ReadyState {
   contested?: MessageHeader | undefined;
 }
 
-export interface PublisherOptions {
+export interface PublisherOptions extends Pick<Runtime, "clock" | "log"> {
   readonly stream: ChangeStream;
   readonly origin: string;
   readonly nonce: string;
-  readonly clock: Clock;
-  readonly log: Log;
   readonly problems: Problems;
   /** Called when a broker request completes and the publisher may have been waiting for it. */
   readonly wake: () => void;
@@ -117,9 +116,7 @@ export interface MessageNumber {
   readonly number: number;
 }
 
-interface SentFrame {
-  readonly epoch: number;
-  readonly number: number;
+interface SentFrame extends MessageNumber {
   readonly frame: Uint8Array;
 }
 

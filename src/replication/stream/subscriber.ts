@@ -1,5 +1,5 @@
 /** Receives one shard's messages in order, evaluates the acceptance rule for each and queues them for apply. */
-import { createHash } from "node:crypto";
+import { sha256Hex } from "../../core/sha256.ts";
 import { Acceptance, type Delivery, type LastAccepted } from "../../wire/acceptance.ts";
 import { decodeMessage } from "../../wire/message_codec.ts";
 import type { ChangeStream, StreamMessage, Subscription } from "../../core/change_stream_interface.ts";
@@ -12,7 +12,7 @@ import {
   SubscriptionLostError,
 } from "../../core/errors.ts";
 import type { Condition, Problems } from "../../core/problems.ts";
-import type { Clock, Log } from "../../core/runtime_interface.ts";
+import type { Runtime } from "../../core/runtime_interface.ts";
 import type { Cursor } from "../../sqlite/metadata/cursors.ts";
 import { sleepUnlessAborted, untilAborted } from "../../core/async.ts";
 import { Overflow, type OverflowRule } from "./overflow.ts";
@@ -30,10 +30,8 @@ const REPORT_AFTER_FAILURES = 20;
 
 const WRITES_QUEUED_NOTICE = "The application can still write; its changes are queued locally.";
 
-export interface SubscriberOptions {
+export interface SubscriberOptions extends Pick<Runtime, "clock" | "log"> {
   readonly stream: ChangeStream;
-  readonly clock: Clock;
-  readonly log: Log;
   readonly problems: Problems;
   /** Called when messages have arrived or the subscription's state has changed. */
   readonly wake: () => void;
@@ -294,5 +292,5 @@ function getStopReason(error: unknown, stream: string): string | undefined {
 
 /** Computes the digest used in MessageIdentity: the first 16 bytes of the SHA-256 hash, in hex. */
 export function computeMessageDigest(data: Uint8Array): string {
-  return createHash("sha256").update(data).digest("hex").slice(0, 32);
+  return sha256Hex(data).slice(0, 32);
 }

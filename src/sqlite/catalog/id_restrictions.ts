@@ -7,7 +7,8 @@ import { findInputs, listConstraints } from "./merge_rules.ts";
 import { fold } from "../driver/quote.ts";
 import { tokenize } from "./sql_scanner.ts";
 
-const ROWID_NAMES = ["rowid", "oid", "_rowid_"];
+/** A statement can also read and set an INTEGER PRIMARY KEY through these aliases. */
+export const ROWID_NAMES = ["rowid", "oid", "_rowid_"];
 /** The patterns match an expression's tokens, with KEY for the key and without parentheses. */
 const SINGLE_ID = /^(KEY (==?|is|in) \d+|\d+ (==?|is) KEY)$/;
 /** Conditions that a larger, unused ID also satisfies. */

@@ -1,5 +1,6 @@
 /** Reads the application's schema, describes the tables that can be captured, and explains why others cannot. */
-import { createHash } from "node:crypto";
+import { getOrCreate } from "../../core/maps.ts";
+import { sha256Hex } from "../../core/sha256.ts";
 import { NO_AFFINITY } from "../../wire/change.ts";
 import type { Database, Statement } from "../../core/database_interface.ts";
 import { determineAffinity } from "./affinity.ts";
@@ -123,8 +124,7 @@ const versionStatements = new WeakMap<Database, Statement>();
  * because it runs in every transaction.
  */
 export function schemaVersion(db: Database): number {
-  let statement = versionStatements.get(db);
-  if (statement === undefined) versionStatements.set(db, statement = db.prepare("PRAGMA main.schema_version"));
+  const statement = getOrCreate(versionStatements, db, () => db.prepare("PRAGMA main.schema_version"));
   return Number(statement.get()![0]);
 }
 
@@ -312,9 +312,7 @@ function readTables(db: Database): TableRow[] {
     `SELECT f."table", l.name ${from}, pragma_foreign_key_list(l.name) AS f WHERE f.on_delete = 'CASCADE'`;
   const children = new Map<string, string[]>();
   for (const [parent, child] of db.prepare(cascades).all().map((pair) => pair.map((name) => fold(String(name))))) {
-    const known = children.get(parent!);
-    if (known === undefined) children.set(parent!, [child!]);
-    else known.push(child!);
+    getOrCreate(children, parent!, () => []).push(child!);
   }
   for (const row of rows.values()) row.cascadesToItself = isInCascadeCycle(fold(row.name), children);
   return [...rows.values()];
@@ -476,7 +474,7 @@ function fingerprint(
 ): string {
   const ordered = uniques.map(constraintName).sort();
   const all = JSON.stringify([key.map(fold), collations.map(fold), [...new Set(ordered)]]);
-  return createHash("sha256").update(all).digest("hex").slice(0, 16);
+  return sha256Hex(all).slice(0, 16);
 }
 
 /** Returns a canonical form of a UNIQUE constraint that does not depend on its name and is the same on every node. */

@@ -1,6 +1,7 @@
 /** Renames several tables or columns at once. */
 import { PREFIX } from "./introspect.ts";
 
+/** The old and new name of a column or table. */
 export type Rename = readonly [oldName: string, newName: string];
 
 /** Calls `rename` twice for each pair, through a name that nothing else can have, because names may be swapped. */

@@ -1,7 +1,7 @@
 /** Migrates change logs and their pending entries when the schema of their tables changes. */
 import { OP_DELETE, OP_UPDATE } from "../../wire/change.ts";
 import type { Database } from "../../core/database_interface.ts";
-import { renameAll } from "../catalog/renames.ts";
+import { type Rename, renameAll } from "../catalog/renames.ts";
 import { isStatementRejected } from "../driver/connection.ts";
 import { fold, id, knownCollate } from "../driver/quote.ts";
 import type { Table, UniqueConstraint } from "../catalog/introspect.ts";
@@ -11,9 +11,6 @@ import { COUNT_COLUMN, isCounted } from "../../wire/counted_rows.ts";
 import { rowValueSql } from "../catalog/keyless_tables.ts";
 import { recaptureLoggedCopies } from "./recapture_copies.ts";
 import { OP_BEFORE_IMAGE, OP_MERGED_UPDATE, OP_WITHDRAWN_PATCH } from "./update_classifier.ts";
-
-/** The old and new name of a column or table. */
-export type ColumnRename = readonly [oldName: string, newName: string];
 
 /** An SQL condition that selects the entries that hold a whole row. */
 const IS_UPSERT = `${IS_ENTRY} AND op <> ${OP_DELETE}`;
@@ -90,12 +87,12 @@ export class ChangeLogMigrator {
   }
 
   /** Renames change logs. The tables may have swapped names. */
-  rename(tables: readonly ColumnRename[]): void {
+  rename(tables: readonly Rename[]): void {
     renameAll(tables, logName, (from, to) => this.renameTable(from, to));
   }
 
   /** Renames the columns of one change log. The columns may have swapped names. */
-  renameColumns(table: string, columns: readonly ColumnRename[]): void {
+  renameColumns(table: string, columns: readonly Rename[]): void {
     renameAll(columns, valueColumn, (from, to) => this.renameColumn(table, from, to));
   }
 

@@ -6,17 +6,16 @@
  * each new connection; see "Connection cost" in docs/internals/capture.md before adding to them.
  */
 import { OP_DELETE, OP_INSERT, OP_UPDATE } from "../../wire/change.ts";
+import { ROWID_NAMES } from "../catalog/id_restrictions.ts";
 import { listStoredColumns } from "../catalog/keyless_tables.ts";
 import { splitFirstList } from "../catalog/sql_scanner.ts";
 import { fold, id, unquote } from "../driver/quote.ts";
-import { PREFIX, type Table, type UniqueConstraint } from "../catalog/introspect.ts";
+import { PREFIX, type Table, type Trigger, type UniqueConstraint } from "../catalog/introspect.ts";
 import { type ColumnFallback, constantRowSql, fallbackRowSql } from "./column_fallback.ts";
 import { OP_BEFORE_IMAGE, OP_MERGED_UPDATE } from "./update_classifier.ts";
 
 const LOG_SUFFIX = "_change_log";
 const DISPLACEMENT_SUFFIX = "_displaced";
-/** An UPDATE can also set an INTEGER PRIMARY KEY through these aliases. */
-const ROWID_NAMES = ["rowid", "oid", "_rowid_"];
 
 /**
  * An SQL condition that excludes bookmarks and before-images from a change log query.
@@ -92,10 +91,7 @@ function displacerColumn(column: string): string {
 
 export type TriggerRow = "OLD" | "NEW";
 
-export interface TriggerDefinition {
-  readonly name: string;
-  readonly sql: string;
-}
+export type TriggerDefinition = Pick<Trigger, "name" | "sql">;
 
 /**
  * What the update trigger logs: an unconditional upsert, a whole row that a concurrent delete overrides, or both row

@@ -1,7 +1,7 @@
 /** Computes short digests of a database's rows and schema, which are used to compare two database files. */
-import { createHash } from "node:crypto";
 import { crc32 } from "node:zlib";
 import type { Database, DriverValue, Row, Statement } from "../../core/database_interface.ts";
+import { sha256Hex } from "../../core/sha256.ts";
 import {
   getExclusionReason,
   isBackupToolTable,
@@ -158,7 +158,7 @@ export function computeSchemaDigest(db: Database): string {
   const tables = readCapturedTables(db).tables.map(({ name, columns, affinities, fingerprint }) =>
     [fold(name), columns.map(fold), affinities, fingerprint].join()
   );
-  return createHash("sha256").update(tables.sort().join("\n")).digest("hex").slice(0, 16);
+  return sha256Hex(tables.sort().join("\n")).slice(0, 16);
 }
 
 /** Caches `computeSchemaDigest`, which takes almost a millisecond per table although the schema rarely changes. */
@@ -166,7 +166,7 @@ export class SchemaDigestCache {
   private cached: { readonly source: string; readonly digest: string } | undefined;
 
   read(db: Database): string {
-    const source = createHash("sha256").update(JSON.stringify(readSchemaDigestInputs(db))).digest("hex");
+    const source = sha256Hex(JSON.stringify(readSchemaDigestInputs(db)));
     if (this.cached?.source !== source) this.cached = { source, digest: computeSchemaDigest(db) };
     return this.cached.digest;
   }
@@ -191,7 +191,7 @@ export function computeMigrationDigest(db: Database): string {
   const captured = new Set(readCapturedTables(db).tables.map(({ name }) => fold(name)));
   const tables = objects.filter(([type]) => type === "table").map(([, name]) => String(name));
   const migrations = listMigrations(readMigrationHistories(db, tables, (table) => captured.has(fold(table))));
-  return createHash("sha256").update(JSON.stringify([objects, migrations])).digest("hex").slice(0, 16);
+  return sha256Hex(JSON.stringify([objects, migrations])).slice(0, 16);
 }
 
 /** Hashes a row. The CRC is mixed further, because a sum of plain CRCs stays the same when two rows swap a value. */

@@ -1,6 +1,6 @@
 /** Compares a database without internal tables with another copy. AUTOINCREMENT and its counters do not count. */
-import { createHash } from "node:crypto";
 import type { Database } from "../../core/database_interface.ts";
+import { sha256Hex } from "../../core/sha256.ts";
 import { getExclusionReason, type TablePatterns } from "../../core/table_filter.ts";
 import { PREFIX, readSchema } from "../catalog/introspect.ts";
 import { fold, id } from "../driver/quote.ts";
@@ -9,7 +9,7 @@ import { readMirroredTables, readVirtualTables } from "../mirror/virtual_tables.
 import type { TableDigests } from "./content_digest.ts";
 
 export function combineDigests(tables: TableDigests): string {
-  return createHash("sha256").update(JSON.stringify(Object.entries(tables).sort())).digest("hex");
+  return sha256Hex(JSON.stringify(Object.entries(tables).sort()));
 }
 
 /** Returns true if the database has only empty tables and a migration history, as a framework's setup leaves it. */

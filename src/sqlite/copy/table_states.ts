@@ -1,6 +1,6 @@
 /** Summarizes the parts of a database that the change archive does not contain: the schema and uncaptured rows. */
-import { createHash } from "node:crypto";
 import type { Database, DriverValue, Row } from "../../core/database_interface.ts";
+import { sha256Hex } from "../../core/sha256.ts";
 import {
   CHANGED_PATHS_TABLE,
   isBackupToolTable,
@@ -68,7 +68,7 @@ export function readTableStates(db: Database): TableState[] {
     const states = tables.map(({ name, type }): TableState => {
       const key = fold(name);
       const sql = JSON.stringify(definitions.get(key)?.map(({ sql }) => sql) ?? []);
-      const definition = createHash("sha256").update(sql).digest("hex").slice(0, 16);
+      const definition = sha256Hex(sql).slice(0, 16);
       if (type === "view") return { name, kind: "schema", definition };
       if (type === "virtual" && filledByTriggers.has(key)) return { name, kind: "derived", definition };
       const rebuiltFrom = indexes.find((index) => index.name === name)?.content;

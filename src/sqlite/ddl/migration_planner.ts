@@ -5,7 +5,7 @@
  */
 import { UnsupportedSchemaError } from "../../core/errors.ts";
 import type { Database } from "../../core/database_interface.ts";
-import type { ColumnRename } from "../changelog/log_migration.ts";
+import type { Rename } from "../catalog/renames.ts";
 import { fold, id, quoteString } from "../driver/quote.ts";
 import { PREFIX } from "../catalog/introspect.ts";
 import { diffObjects, normalizeObjects, objectKey, type SchemaObject } from "./schema_objects.ts";
@@ -28,7 +28,7 @@ export interface TableOrigin {
 export interface MigrationPlan {
   readonly statements: readonly string[];
   /** The rebuilt tables by case-folded name, with their old name and column mapping. A rebuild drops their triggers. */
-  readonly rebuilt: ReadonlyMap<string, { readonly oldName: string; readonly columns: readonly ColumnRename[] }>;
+  readonly rebuilt: ReadonlyMap<string, { readonly oldName: string; readonly columns: readonly Rename[] }>;
 }
 
 /**
@@ -61,7 +61,7 @@ export function runMigration(
 
 class MigrationPlanner {
   private readonly wanted: ReadonlyMap<string, string>;
-  private readonly rebuilt = new Map<string, { oldName: string; columns: ColumnRename[] }>();
+  private readonly rebuilt = new Map<string, { oldName: string; columns: Rename[] }>();
 
   constructor(
     private readonly scratch: ScratchDatabase,
@@ -145,7 +145,7 @@ class MigrationPlanner {
     const definition = sql.slice(findTableNameEnd(sql));
     scratch.execute(`CREATE TABLE ${id(copy)}${definition}`);
     const [into, values]: string[][] = [[], []];
-    const columns: ColumnRename[] = [];
+    const columns: Rename[] = [];
     const info = scratch.db.prepare(`SELECT name, type, "notnull", dflt_value, pk, hidden FROM pragma_table_xinfo(?)`);
     for (const [column, type, required, defaultSql, key, hidden] of info.all(copy)) {
       if (Number(hidden) > 0) continue;

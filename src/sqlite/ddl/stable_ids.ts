@@ -1,6 +1,6 @@
 /** Tracks tables and columns across renames by giving each a stable ID that is the same on all nodes. */
 import type { Database } from "../../core/database_interface.ts";
-import type { ColumnRename } from "../changelog/log_migration.ts";
+import type { Rename } from "../catalog/renames.ts";
 import { COLUMNS_TABLE, readMetadata, writeMetadata } from "../catalog/internal_tables.ts";
 import { fold } from "../driver/quote.ts";
 import type { SchemaObject } from "./schema_objects.ts";
@@ -37,7 +37,7 @@ export function writeStableIds(db: Database, names: StableIds): void {
 export function recordRenames(
   db: Database,
   tables: ReadonlyMap<string, string>,
-  columns: readonly { readonly table: string; readonly renamed: readonly ColumnRename[] }[],
+  columns: readonly { readonly table: string; readonly renamed: readonly Rename[] }[],
 ): void {
   if (readMetadata(db, METADATA_KEY) === undefined || (tables.size === 0 && columns.length === 0)) return;
   const before = readStableIds(db);

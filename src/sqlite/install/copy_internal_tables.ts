@@ -21,6 +21,7 @@ import {
 } from "../catalog/internal_tables.ts";
 import { id, quoteString } from "../driver/quote.ts";
 import { renameDurably } from "../../runtime/atomic_file.ts";
+import { MAX_ROWID } from "../mirror/mirror_table.ts";
 
 /**
  * Maps the tables that store whole messages to their grouping column. New rows have higher IDs, and within a group the
@@ -41,7 +42,6 @@ const POSITION_TABLES = [CURSORS_TABLE, ORIGINS_TABLE, IDS_TABLE, NODE_TABLE];
 const CHANGED_METADATA_SQL =
   `SELECT 1 FROM (SELECT * FROM main.${NODE_TABLE} UNION ALL SELECT * FROM kept.${NODE_TABLE})
   WHERE name NOT GLOB 'last id *' AND name NOT GLOB 'id origins *' GROUP BY name, value HAVING count(*) = 1`;
-const MAX_ROWID = 2n ** 63n - 1n;
 
 /** Lists the internal tables that exist. A backup written by an older version may lack some. */
 export function listInternalTables(db: Database): string[] {

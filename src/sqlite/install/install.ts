@@ -7,10 +7,10 @@ import { EXIT, MarmotError } from "../../core/errors.ts";
 import {
   CHANGED_PATHS_TABLE,
   getExclusionReason,
-  hasFixedColumns,
   hasLegacyName,
   isExcludedByUser,
   isMirror,
+  matchesAny,
   type TablePatterns,
   type TableRules,
 } from "../../core/table_filter.ts";
@@ -40,7 +40,8 @@ import {
   updatePendingMigration,
 } from "../metadata/pending_migration.ts";
 import { FIRST_INSTALL_KEY, type InstalledState, type InstallNote, isPartlyInstalled } from "./installed_state.ts";
-import { ChangeLogMigrator, type ColumnRename, findRecreatedColumns } from "../changelog/log_migration.ts";
+import type { Rename } from "../catalog/renames.ts";
+import { ChangeLogMigrator, findRecreatedColumns } from "../changelog/log_migration.ts";
 import { correctEntries } from "../changelog/correct_entries.ts";
 import { findDisplacedKeys } from "../changelog/displaced_keys.ts";
 import { recaptureRows } from "../changelog/recapture_rows.ts";
@@ -245,7 +246,7 @@ class Installation {
   private readonly stagingCopies = new Map<string, { readonly oldName: string; readonly log: string }>();
   private readonly moved = new Set<string>();
   private readonly renames = new Map<string, string>();
-  private readonly renamedColumns: { readonly table: string; readonly renamed: readonly ColumnRename[] }[] = [];
+  private readonly renamedColumns: { readonly table: string; readonly renamed: readonly Rename[] }[] = [];
   /**
    * Maps the case-folded new name of each renamed table to its old name. These tables had capture triggers until this
    * transaction, so they have no capture gap.
@@ -501,7 +502,7 @@ class Installation {
     return recreated;
   }
 
-  private renameColumns(table: string, columns: readonly ColumnRename[]): void {
+  private renameColumns(table: string, columns: readonly Rename[]): void {
     const renamed = columns.filter(([oldName, newName]) => fold(oldName) !== fold(newName));
     if (renamed.length === 0) return;
     this.logs.renameColumns(table, renamed);
@@ -647,7 +648,7 @@ class Installation {
 
   private chooseTriggerOptions(table: Table): { fallback: ColumnFallback; updates: UpdateCapture } {
     const triggers = this.getTriggers(table.name);
-    const droppable = hasFixedColumns(table.name, this.request.patterns)
+    const droppable = matchesAny(table.name, this.request.patterns.fixedColumns ?? [])
       ? new Set<string>()
       : findDroppableColumns(table);
     const updates = chooseUpdateCapture(this.mergePolicy, table, this.names, triggers.applicationTriggers);

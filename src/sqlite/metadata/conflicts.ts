@@ -15,7 +15,7 @@ import {
   type TableShape,
   toDisplayValue,
 } from "../../wire/change.ts";
-import { decodeFrame, encodeFrame } from "../../wire/message_codec.ts";
+import { decodeFrame, encodeFrame } from "../../wire/frame_codec.ts";
 import { LazyStatement } from "../driver/lazy_statement.ts";
 import { type ConflictLogSize, readConflictLimits } from "./conflict_limits.ts";
 import { CONFLICTS_TABLE, readMetadata, writeMetadata } from "../catalog/internal_tables.ts";

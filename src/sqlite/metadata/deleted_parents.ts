@@ -3,7 +3,7 @@ import { Buffer } from "node:buffer";
 import type { Database, Statement } from "../../core/database_interface.ts";
 import { bytesToHex } from "../../wire/bytes.ts";
 import { OP_DELETE, type SqlValue, type TableShape } from "../../wire/change.ts";
-import { decodeFrame, encodeFrame } from "../../wire/message_codec.ts";
+import { decodeFrame, encodeFrame } from "../../wire/frame_codec.ts";
 import { nameRow } from "../catalog/foreign_keys.ts";
 import type { Table } from "../catalog/introspect.ts";
 import { NODE_TABLE, readMetadata, writeMetadata } from "../catalog/internal_tables.ts";

@@ -9,6 +9,7 @@
  * or fire application triggers.
  */
 import type { Database } from "../../core/database_interface.ts";
+import { getOrCreate } from "../../core/maps.ts";
 import { OP_DELETE, OP_INSERT, type TableChanges } from "../../wire/change.ts";
 import { readIdOrigin } from "../../wire/id_origin.ts";
 import { sqliteProblem, transaction } from "../driver/connection.ts";
@@ -414,9 +415,7 @@ export class IdSequences {
     for (const [rowid, name, seq] of selected) {
       // The application can write values of any type to this table.
       const row = { rowid: rowid as bigint, seq: typeof seq === "bigint" ? seq : 0n };
-      const rows = found.get(String(name));
-      if (rows === undefined) found.set(String(name), [row]);
-      else rows.push(row);
+      getOrCreate(found, String(name), () => []).push(row);
     }
     return found;
   }

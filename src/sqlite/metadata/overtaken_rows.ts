@@ -1,6 +1,6 @@
 /** Stores the conflicts that another node is expected to log, until that node takes them from a snapshot. */
 import type { Database } from "../../core/database_interface.ts";
-import { decodeFrame, encodeFrame } from "../../wire/message_codec.ts";
+import { decodeFrame, encodeFrame } from "../../wire/frame_codec.ts";
 import { LAST_WRITES_TABLE, readMetadata } from "../catalog/internal_tables.ts";
 import { type Conflict, ConflictStore } from "./conflicts.ts";
 

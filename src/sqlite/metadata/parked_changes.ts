@@ -1,6 +1,6 @@
 /** Stores parked changes in stream order. A change is parked when it cannot be applied under this node's schema yet. */
 import type { TableChanges } from "../../wire/change.ts";
-import { decodeFrame, encodeFrame } from "../../wire/message_codec.ts";
+import { decodeFrame, encodeFrame } from "../../wire/frame_codec.ts";
 import type { Database, Row, Statement } from "../../core/database_interface.ts";
 import { PARKED_TABLE } from "../catalog/internal_tables.ts";
 import { type Rename, renameAll } from "../catalog/renames.ts";

@@ -11,9 +11,9 @@ import {
   type TableChanges,
   type TableShape,
 } from "../../wire/change.ts";
-import { decodeFrame, encodeFrame } from "../../wire/message_codec.ts";
+import { decodeFrame, encodeFrame } from "../../wire/frame_codec.ts";
 import { canonicalKey } from "../../wire/row_key.ts";
-import type { ColumnRename } from "../changelog/log_migration.ts";
+import type { Rename } from "../catalog/renames.ts";
 import { SAMPLES_TABLE } from "../catalog/internal_tables.ts";
 import { fold, id } from "../driver/quote.ts";
 import type { Table } from "../catalog/introspect.ts";
@@ -74,7 +74,7 @@ function isLarge(value: SqlValue): boolean {
 }
 
 /** Returns the columns that a rebuild of the table renamed, as [old name, new name] pairs. */
-export function detectRenamedColumns(db: Database, table: Table, encoding: TextEncoding): ColumnRename[] {
+export function detectRenamedColumns(db: Database, table: Table, encoding: TextEncoding): Rename[] {
   const sample = readSample(db, table.name);
   if (sample === undefined || sample.key.length !== table.key.length || isCounted(sample) !== isCounted(table)) {
     return [];
@@ -86,7 +86,7 @@ export function detectRenamedColumns(db: Database, table: Table, encoding: TextE
   const [removed, added] = [missing(sample.columns, table.columns), missing(table.columns, sample.columns)];
   if (removed.length === 0 || added.length === 0) return [];
   const rows = readCurrentRows(db, table, sample, added, encoding);
-  const renamed: ColumnRename[] = [];
+  const renamed: Rename[] = [];
   const isFree = (name: string) => !renamed.some((names) => names.includes(name));
   const pairValues = (oldName: string, newName: string): ValuePair[] =>
     rows.map(([before, after]) => [before[sample.columns.indexOf(oldName)]!, after[added.indexOf(newName)]!]);

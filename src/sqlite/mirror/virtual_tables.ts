@@ -1,6 +1,6 @@
 /** Decides which virtual tables can replicate through a mirror table. See docs/internals/mirrors.md. */
-import { createHash } from "node:crypto";
 import type { Database } from "../../core/database_interface.ts";
+import { sha256Hex } from "../../core/sha256.ts";
 import { formatMirrorName, getExclusionReason, type TablePatterns } from "../../core/table_filter.ts";
 import { hasInternalTables, readMetadata } from "../catalog/internal_tables.ts";
 import { PREFIX, type SkippedTable } from "../catalog/introspect.ts";
@@ -141,7 +141,7 @@ function describeTable(name: string, sql: string, triggerSteps: readonly Trigger
     const layout = readLayout(name, sql, family, options.get("languageid"));
     if (layout.source.columns.length !== layout.columns.length) return skip("that does not store all its columns");
     if (layout.columns.some((column) => fold(column) === "rowid")) return skip("with a column named rowid");
-    const digest = createHash("sha256").update(JSON.stringify(layout.columns.map(fold))).digest("hex");
+    const digest = sha256Hex(JSON.stringify(layout.columns.map(fold)));
     const rtreeKey = family === "rtree" ? fold(layout.key) : undefined;
     const rowidFrom = inserts.map(({ table, tokens }) => [fold(table), findRowidSource(tokens, rtreeKey)] as const);
     return {

@@ -5,7 +5,7 @@
  */
 import type { Database, Statement } from "../../core/database_interface.ts";
 import { estimateBytes, NO_AFFINITY, OP_DELETE, type SqlValue, type TableChanges } from "../../wire/change.ts";
-import { decodeFrame, encodeFrame } from "../../wire/message_codec.ts";
+import { decodeFrame, encodeFrame } from "../../wire/frame_codec.ts";
 import { canonicalKey } from "../../wire/row_key.ts";
 import { transaction } from "../driver/connection.ts";
 import type { InstalledState } from "../install/installed_state.ts";

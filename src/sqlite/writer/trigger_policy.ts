@@ -85,7 +85,7 @@ export class TriggerPolicy {
     private schema: Schema,
     private readonly captured: ReadonlyMap<string, Table>,
   ) {
-    this.stubs = getStubs(db);
+    this.stubs = getOrCreate(STUBS, db, () => new Set());
     this.mirrored = new Set([...captured.keys()].filter(isMirror).map(toApplicationName));
     this.triggers = new Map(schema.triggers.map((trigger) => [trigger.name, trigger]));
     db.function(NESTED_FUNCTION, { varargs: false, deterministic: false }, () => {
@@ -391,10 +391,6 @@ function buildProbeStatements(table: Table): string[] {
 
 /** The stubbed function names of each connection. Stubs remain registered across schema changes. */
 const STUBS = new WeakMap<Database, Set<string>>();
-
-function getStubs(db: Database): Set<string> {
-  return getOrCreate(STUBS, db, () => new Set());
-}
 
 /** Returns true if an SQL expression calls the named function. */
 function callsFunction(sql: string, name: string): boolean {

@@ -2,7 +2,7 @@
  * Runs a job without the write lease on the first node, at the same time as requests on other nodes. Both add a document
  * with the next number, which is its key or a UNIQUE value, and then make random writes.
  */
-import { decodeFrame } from "../../../src/wire/message_codec.ts";
+import { decodeFrame } from "../../../src/wire/frame_codec.ts";
 import type { SimulatedNode } from "./node.ts";
 import type { Scenario } from "./scenario.ts";
 import type { TableSpec } from "./tables.ts";

@@ -2,7 +2,7 @@
  * Checks that column merge preserves what the applications meant, which convergence alone does not show. The rows of
  * the intent table exist from the start and are never inserted again, so their final state follows from the updates.
  */
-import { decodeFrame } from "../../../src/wire/message_codec.ts";
+import { decodeFrame } from "../../../src/wire/frame_codec.ts";
 import type { Random } from "../random.ts";
 import type { Entry } from "./entries.ts";
 import type { SimulatedNode } from "./node.ts";

@@ -10,7 +10,7 @@ import {
   OutcomeUnknownError,
   type WriteLease,
 } from "../../../src/core/write_lease_interface.ts";
-import { decodeFrame } from "../../../src/wire/message_codec.ts";
+import { decodeFrame } from "../../../src/wire/frame_codec.ts";
 import type { Random } from "../random.ts";
 import { BACKGROUND_TABLES, BackgroundWrites } from "./background_writes.ts";
 import { ARTICLE_SQL, LeasedMigrations } from "./leased_migrations.ts";

@@ -2,7 +2,8 @@
 import { createHash } from "node:crypto";
 import { copyFileSync, mkdirSync } from "node:fs";
 import { join } from "node:path";
-import { decodeFrame, decodeMessage } from "../../../src/wire/message_codec.ts";
+import { decodeFrame } from "../../../src/wire/frame_codec.ts";
+import { decodeMessage } from "../../../src/wire/message_codec.ts";
 import { bytesToHex } from "../../../src/wire/bytes.ts";
 import { SqlText, type SqlValue } from "../../../src/wire/change.ts";
 import { id, quoteString } from "../../../src/sqlite/driver/quote.ts";

@@ -2,7 +2,8 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { segmentListName, snapshotListName, StoredBlocks } from "../../../src/parts/backup/snapshot/stored_blocks.ts";
-import { type Manifest, removeSnapshot, sha256Hex, writeManifest } from "../../../src/snapshot/manifest.ts";
+import { sha256Hex } from "../../../src/core/sha256.ts";
+import { type Manifest, removeSnapshot, writeManifest } from "../../../src/snapshot/manifest.ts";
 import { FilesystemStore } from "../../../src/snapshot/filesystem_store.ts";
 import { expireTransfers } from "../../../src/snapshot/transfer/expiry.ts";
 import type { Registry } from "../../../src/core/broker_interface.ts";

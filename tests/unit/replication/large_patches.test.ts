@@ -7,7 +7,7 @@ import { restoreInternalTables } from "../../../src/sqlite/install/restore_inter
 import { readConflicts, toRowRecord } from "../../../src/sqlite/metadata/conflicts.ts";
 import { restoreRow } from "../../../src/sqlite/writer/restore_conflict_row.ts";
 import { type Change, OP_UPDATE } from "../../../src/wire/change.ts";
-import { decodeFrame, encodeFrame, omitsValues } from "../../../src/wire/message_codec.ts";
+import { decodeFrame, encodeFrame, omitsValues } from "../../../src/wire/frame_codec.ts";
 import { type CoreMember, type CorePair, corePair } from "../../harness/core_pair.ts";
 
 const SCHEMA = `CREATE TABLE t(id INTEGER PRIMARY KEY, n, v, content NOT NULL);

@@ -15,17 +15,15 @@ import {
   type SqlValue,
   type TableChanges,
 } from "../../../src/wire/change.ts";
-import {
-  decodeFrame,
-  decodeMessage,
-  encodeFrame,
-  encodeMessage,
-  FrameEncoder,
-  MAX_HEADER_BYTES,
-  readFrameSeqs,
-} from "../../../src/wire/message_codec.ts";
+import { decodeMessage, encodeMessage, MAX_HEADER_BYTES } from "../../../src/wire/message_codec.ts";
 import { MessageFormatError } from "../../../src/core/errors.ts";
-import { COMPRESS_MAX_BYTES } from "../../../src/wire/frame_codec.ts";
+import {
+  COMPRESS_MAX_BYTES,
+  decodeFrame,
+  encodeFrame,
+  FrameEncoder,
+  readFrameSeqs,
+} from "../../../src/wire/frame_codec.ts";
 import { FIRST_SEED } from "../../harness/seeds.ts";
 
 fc.configureGlobal({ seed: FIRST_SEED });

@@ -2,16 +2,13 @@
 import type { StreamMessage } from "../../../core/change_stream_interface.ts";
 import { BrokerUnreachableError } from "../../../core/errors.ts";
 import type { ArchivedStream } from "./archived_stream.ts";
-import type { Positions } from "./segment.ts";
+import type { ArchiveEntry, Positions } from "./segment.ts";
 
 /** The read size for all shards together. Each shard reads at least MIN_READ_BYTES. */
 const READ_BYTES = 4 * 1024 * 1024;
 const MIN_READ_BYTES = 64 * 1024;
 
-interface ShardMessage {
-  readonly shard: number;
-  readonly message: StreamMessage;
-}
+type ShardMessage = Omit<ArchiveEntry, "time">;
 
 /**
  * Yields the messages after `from`, up to and including the sequences in `to`.

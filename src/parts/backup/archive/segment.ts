@@ -8,7 +8,8 @@ import { constants, zstdCompressSync, zstdDecompressSync } from "node:zlib";
 import type { StreamMessage } from "../../../core/change_stream_interface.ts";
 import { unlessFailing } from "../../../core/errors.ts";
 import { ByteReader, ByteWriter } from "../../../wire/bytes.ts";
-import { sha256Hex, type SiteMark } from "../../../snapshot/manifest.ts";
+import { sha256Hex } from "../../../core/sha256.ts";
+import type { SiteMark } from "../../../snapshot/manifest.ts";
 
 /** Increment this when older versions can no longer read new segments. */
 const FORMAT_VERSION = 1;
@@ -69,7 +70,7 @@ export interface SegmentName {
 }
 
 export function computePosition({ sequence, data }: StreamMessage): Position {
-  return { sequence, digest: createHash("sha256").update(data).digest("hex").slice(0, DIGEST_DIGITS) };
+  return { sequence, digest: sha256Hex(data).slice(0, DIGEST_DIGITS) };
 }
 
 /** Returns the time to report. Archive timestamps stay in the future after a fast clock is corrected. */

@@ -9,7 +9,8 @@ import { ProgressReporter } from "../../../core/progress.ts";
 import { createDirectoryDurably, syncDirectory } from "../../../runtime/atomic_file.ts";
 import { readFreeBytes } from "../../../runtime/free_space.ts";
 import { CHUNK_BYTES, FileTables } from "../../uploads/sqlite/file_tables.ts";
-import { BLOCK_BYTES, BlockStore, digestOf } from "../../uploads/block_store.ts";
+import { sha256Hex } from "../../../core/sha256.ts";
+import { BLOCK_BYTES, BlockStore } from "../../uploads/block_store.ts";
 import type { TransferContext } from "../../../snapshot/chunks.ts";
 import { RESERVED_BYTES } from "../../../snapshot/create.ts";
 import { listBlocks } from "../snapshot/block_backup.ts";
@@ -145,7 +146,7 @@ async function convertChunks(pastPath: string, live: FileTables, signal: AbortSi
       signal.throwIfAborted();
       const data = buffer.subarray(0, size - offset);
       if (!past.readChunks(version, offset, data)) break;
-      const digest = digestOf(data);
+      const digest = sha256Hex(data);
       await linkBlocks([digest], live.path, pastPath);
       if (await staged.read(digest) === undefined) await writeBlock(staged, digest, data);
       digests.push(digest);

@@ -6,7 +6,7 @@ import { randomUUID } from "node:crypto";
 import { constants, zstdCompressSync, zstdDecompressSync } from "node:zlib";
 import { EXIT, MarmotError, unlessFailing } from "../../../core/errors.ts";
 import type { Store } from "../../../core/store_interface.ts";
-import { digestOf } from "../../uploads/block_store.ts";
+import { sha256Hex } from "../../../core/sha256.ts";
 import { forEachChunk } from "../../../snapshot/chunks.ts";
 import { CHUNKS_DIRECTORY, type Manifest, readManifests } from "../../../snapshot/manifest.ts";
 
@@ -89,7 +89,7 @@ export class StoredBlocks {
     for await (const name of this.listCopies(digest)) {
       const stored = await store.get(locate(name), signal);
       const data = stored && unlessFailing(() => zstdDecompressSync(stored));
-      if (data !== undefined && digestOf(data) === digest) return data;
+      if (data !== undefined && sha256Hex(data) === digest) return data;
     }
     return undefined;
   }

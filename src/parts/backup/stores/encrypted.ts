@@ -6,9 +6,9 @@
  * kept, because any of them may have been used. Every write first checks that the key still exists, and rewrites it if
  * the store was emptied or its disk is not mounted.
  */
-import { createHash } from "node:crypto";
 import type { Decrypter, Encrypter } from "age-encryption";
 import { EXIT, MarmotError } from "../../../core/errors.ts";
+import { sha256Hex } from "../../../core/sha256.ts";
 import type { Store } from "../../../core/store_interface.ts";
 
 const KEYS_DIRECTORY = "keys";
@@ -170,7 +170,7 @@ export class EncryptedStore implements Store {
     const { encryptWithPassphrase } = await loadPassphraseCipher();
     const identity = await age.generateIdentity();
     const stored = await encryptWithPassphrase(identity, passphrase, this.workFactor);
-    const name = `${createHash("sha256").update(stored).digest("hex").slice(0, 16)}.age`;
+    const name = `${sha256Hex(stored).slice(0, 16)}.age`;
     await this.inner.put(`${KEYS_DIRECTORY}/${name}`, stored, signal);
     this.keyCache.set(name, { stored, identity });
   }

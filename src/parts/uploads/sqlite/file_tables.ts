@@ -7,7 +7,7 @@ import { CONFLICTS_TABLE } from "../../../sqlite/catalog/internal_tables.ts";
 import { BUSY_TIMEOUT_MS, openDatabase, transaction } from "../../../sqlite/driver/connection.ts";
 import { readPragma } from "../../../sqlite/driver/pragmas.ts";
 import { toRowRecord } from "../../../sqlite/metadata/conflicts.ts";
-import { decodeFrame } from "../../../wire/message_codec.ts";
+import { decodeFrame } from "../../../wire/frame_codec.ts";
 
 export const CHUNK_BYTES = 65_536;
 /** The chunk with this part number holds the digests of a version's blocks, which replace its other chunks. */

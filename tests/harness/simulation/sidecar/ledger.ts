@@ -4,7 +4,8 @@
  */
 import { type Conflict, toRowRecord } from "../../../../src/sqlite/metadata/conflicts.ts";
 import { listCopies } from "../../../../src/state/set_aside.ts";
-import { decodeFrame, decodeMessage } from "../../../../src/wire/message_codec.ts";
+import { decodeFrame } from "../../../../src/wire/frame_codec.ts";
+import { decodeMessage } from "../../../../src/wire/message_codec.ts";
 import type { SidecarCluster } from "./cluster.ts";
 import type { Contents, Value, Values } from "./expected.ts";
 import type { Sidecar } from "./node.ts";

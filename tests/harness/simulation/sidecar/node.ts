@@ -4,7 +4,7 @@ import { DatabaseSync } from "node:sqlite";
 import { cloneDatabase } from "../../../../src/snapshot/clone.ts";
 import type { LogFields } from "../../../../src/core/runtime_interface.ts";
 import { listSetAside, REPLACED_PREFIX } from "../../../../src/state/set_aside.ts";
-import { decodeFrame } from "../../../../src/wire/message_codec.ts";
+import { decodeFrame } from "../../../../src/wire/frame_codec.ts";
 import { isHealthy, SILENT } from "../cloning.ts";
 import { createStampFunction, type Stamps } from "../file.ts";
 import { type Job, type ProcessHost, SimulatedProcess } from "../process.ts";

@@ -8,7 +8,8 @@ import { type MergePolicy, ROW_POLICY } from "../../../../src/sqlite/metadata/me
 import { readConflicts } from "../../../../src/sqlite/metadata/conflicts.ts";
 import { TableDiff } from "../../../../src/replication/repair/table_diff.ts";
 import { SqlText } from "../../../../src/wire/change.ts";
-import { decodeFrame, decodeMessage } from "../../../../src/wire/message_codec.ts";
+import { decodeFrame } from "../../../../src/wire/frame_codec.ts";
+import { decodeMessage } from "../../../../src/wire/message_codec.ts";
 import { isLarger } from "../../../../src/wire/patch.ts";
 import { settle } from "../../../harness/core_node.ts";
 import { type CoreMember, type CorePair, corePair } from "../../../harness/core_pair.ts";

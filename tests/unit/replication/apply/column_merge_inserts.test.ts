@@ -4,7 +4,7 @@ import { test } from "node:test";
 import { readConflicts } from "../../../../src/sqlite/metadata/conflicts.ts";
 import type { MergePolicy } from "../../../../src/sqlite/metadata/merge_policy.ts";
 import { toDisplayValue } from "../../../../src/wire/change.ts";
-import { decodeFrame } from "../../../../src/wire/message_codec.ts";
+import { decodeFrame } from "../../../../src/wire/frame_codec.ts";
 import { settle } from "../../../harness/core_node.ts";
 import { type CoreMember, type CorePair, corePair } from "../../../harness/core_pair.ts";
 

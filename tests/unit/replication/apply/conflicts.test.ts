@@ -11,7 +11,7 @@ import {
   countDroppedConflicts,
   readConflicts,
 } from "../../../../src/sqlite/metadata/conflicts.ts";
-import { decodeFrame } from "../../../../src/wire/message_codec.ts";
+import { decodeFrame } from "../../../../src/wire/frame_codec.ts";
 import { settle } from "../../../harness/core_node.ts";
 import { type CorePair, corePair, pairWithUniqueIndexOnB } from "../../../harness/core_pair.ts";
 

@@ -1,7 +1,8 @@
 /** Tests migrations that run while changes are pending or in flight. */
 import assert from "node:assert/strict";
 import { test } from "node:test";
-import { decodeFrame, decodeMessage } from "../../../../src/wire/message_codec.ts";
+import { decodeFrame } from "../../../../src/wire/frame_codec.ts";
+import { decodeMessage } from "../../../../src/wire/message_codec.ts";
 import { converge, settle } from "../../../harness/core_node.ts";
 import { type CorePair, corePair, pairWithNewColumnOnB } from "../../../harness/core_pair.ts";
 import { MemoryStream } from "../../../harness/memory_stream.ts";

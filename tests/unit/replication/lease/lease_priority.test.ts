@@ -9,7 +9,7 @@ import { writeAheadPositions } from "../../../../src/sqlite/metadata/cursors.ts"
 import { adoptSnapshotMetadata } from "../../../../src/sqlite/metadata/resync_state.ts";
 import type { MergeMode } from "../../../../src/sqlite/metadata/merge_policy.ts";
 import { toDisplayValue } from "../../../../src/wire/change.ts";
-import { decodeFrame } from "../../../../src/wire/message_codec.ts";
+import { decodeFrame } from "../../../../src/wire/frame_codec.ts";
 import { waitUntil } from "../../../harness/cluster.ts";
 import { converge, settle } from "../../../harness/core_node.ts";
 import { CoreMember, type CorePair, corePair } from "../../../harness/core_pair.ts";
