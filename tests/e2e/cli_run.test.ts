@@ -1,6 +1,6 @@
 /** Tests how the Marmot process starts, logs and responds to signals. */
 import assert from "node:assert/strict";
-import { chmod, mkdir, readFile, writeFile } from "node:fs/promises";
+import { chmod, readFile, writeFile } from "node:fs/promises";
 import { createServer } from "node:net";
 import process from "node:process";
 import { DatabaseSync } from "node:sqlite";
@@ -199,13 +199,4 @@ test("SIGTERM interrupts a start that is waiting for an unresponsive server", as
   } finally {
     silent.close();
   }
-});
-
-test("a node with a proxy fails to start if it cannot create the socket through which the proxy writes", async () => {
-  await using folder = await tempFolder();
-  await mkdir(folder.file("my.db-marmot", "channel.sock", "obstacle"), { recursive: true, mode: 0o700 });
-  const proxy = ["--proxy", `127.0.0.1:${await freePort()}`, "--proxy-target", `http://127.0.0.1:${await freePort()}`];
-  const { code, stderr } = await run(folder.file("my.db"), "--create", ...proxy, ...await embeddedBrokerFlags());
-  assert.equal(code, EXIT.database, stderr);
-  assert.match(stderr, /cannot create a socket in the data directory.*Cannot start the proxy without its socket/s);
 });

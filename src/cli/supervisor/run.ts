@@ -1,7 +1,7 @@
 /** `marmot --db-path FILE` and `marmot run`: runs a node until it is stopped or its application exits. */
 import { existsSync } from "node:fs";
 import { sleepUnlessAborted } from "../../core/async.ts";
-import { EXIT, MarmotError } from "../../core/errors.ts";
+import { EXIT, type MarmotError } from "../../core/errors.ts";
 import type { EffectiveConfig } from "../../config/effective.ts";
 import type { HttpServer } from "../../http/server.ts";
 import type { Broker } from "../../core/broker_interface.ts";
@@ -106,9 +106,6 @@ export async function runNode(options: RunOptions): Promise<number> {
   try {
     started = application === undefined ? await start(stop) : await startOrStandBy(dbPath, start, runtime, stop);
     if (!options.once && given.config.proxy !== undefined) {
-      if (services.channel === undefined && !(started instanceof Standby)) {
-        throw new MarmotError("Cannot start the proxy without its socket. Fix the cause logged above.", EXIT.database);
-      }
       const { startConfiguredProxy } = await loadProxy();
       const isStandby = options.exclusive;
       services.proxy = await startConfiguredProxy(given.config, dbPath, { isStandby, waitsForAddress }, log);
