@@ -50,3 +50,18 @@ test("an idle minute costs no sync, even with a status poll, and a write costs t
   context.diagnostic(`${syncs.length} syncs for ${WRITES} writes`);
   assert.ok(syncs.length <= WRITES * SYNCS_PER_WRITE + periods * SHARED_SYNCS, syncs.join("\n"));
 });
+
+test("a clean stop empties the WAL beside a connection, so that it cannot damage a restored file", async () => {
+  await using folder = await tempFolder();
+  await using server = await startNatsServer();
+  const path = folder.file("app.db");
+  await using app = await App.start(path);
+  await app.script("PRAGMA journal_mode = WAL; CREATE TABLE reading(id INTEGER PRIMARY KEY, value)");
+  await using marmot = await startProgram([...marmotCommand(), "--db-path", path, "--nats-url", server.url]);
+  await marmot.waitFor("connected");
+  await app.run("INSERT INTO reading(value) VALUES (1)");
+  const waited = await runProgram([...marmotCommand(), "wait", "--db-path", path, "--nats-url", server.url]);
+  assert.equal(waited.code, 0, waited.stderr);
+  await marmot.stop();
+  assert.equal(readFileSync(`${path}-wal`).length, 0);
+});

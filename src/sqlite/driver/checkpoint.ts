@@ -134,6 +134,12 @@ export class WalCheckpointer {
     return this.tryTruncate(now, commit, pages === copied, now >= truncateAt);
   }
 
+  /** Checkpoints at once, and empties the WAL unless another process is reading. */
+  flush(): void {
+    const now = this.clock.now();
+    this.tryTruncate(now, now, false, !this.isInherited);
+  }
+
   /** Returns true if the rate limit allows truncating the WAL as soon as the database is idle. */
   canTruncateWhenIdle(now: number): boolean {
     return now >= this.throttledUntil;
@@ -215,7 +221,7 @@ export class WalCheckpointer {
   }
 
   /** Copies the WAL's pages into the database file after checking that the file was not replaced. */
-  copyPages(): readonly [pages: number, copied: number] {
+  private copyPages(): readonly [pages: number, copied: number] {
     // A checkpoint syncs the WAL before it copies. Syncing first shortens the time between the check and the writes.
     this.db.walGuard?.syncWal();
     this.requireSameFile();
