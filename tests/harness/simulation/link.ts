@@ -77,7 +77,7 @@ export class Link implements Broker {
   private generation = 0;
 
   readonly registry: Registry;
-  /** Matches only exact subjects, and draws no random numbers. */
+  /** Supports a wildcard only as the last token, and draws no random numbers. */
   readonly messenger: Messenger = {
     isExposed: false,
     publish: (subject, data) => {
@@ -88,7 +88,7 @@ export class Link implements Broker {
     subscribe: (pattern, listener) => {
       const { broker, time, network, isDead } = this.options;
       const send = (subject: string, data: Uint8Array) => {
-        if (subject !== pattern || isDead()) return;
+        if (![subject, subject.replace(/[^.]+$/, "*")].includes(pattern) || isDead()) return;
         time.after(network.latency, () => this.connected && this.reachable && !isDead() && listener(data, subject));
       };
       broker.recipients.add(send);
