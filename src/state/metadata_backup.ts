@@ -67,20 +67,20 @@ function positionsPath({ folder }: NodePlace): string {
 
 interface SavedPositions {
   readonly shards: readonly ShardPosition[];
-  /** False if a power failure may have undone the database's last commits. */
-  readonly isSameBoot: boolean;
+  /** False if a power failure may have undone published commits, which versions up to 0.11 did not sync first (I10). */
+  readonly hasSentRows: boolean;
 }
 
 function readPositions(place: NodePlace, nodeId: string): SavedPositions | undefined {
   try {
-    const { id, boot, shards } = JSON.parse(readIfExists(positionsPath(place)) ?? "{}");
+    const { id, boot, syncsFirst, shards } = JSON.parse(readIfExists(positionsPath(place)) ?? "{}");
     if (id !== nodeId) return undefined;
     const positions = shards.map(
       ({ cursor, seen }: { cursor: ShardPosition["cursor"]; seen: [string, LastAccepted][] }) => {
         return { cursor, seen: new Map(seen) };
       },
     );
-    return { shards: positions, isSameBoot: boot === identifyBoot() };
+    return { shards: positions, hasSentRows: syncsFirst === true || boot === identifyBoot() };
   } catch {
     // The file may be incomplete after a power failure.
     return undefined;
@@ -118,7 +118,7 @@ export class MetadataBackup {
 
   /** Saves the shard positions after a commit that advanced a cursor. This is a short write per shard, without a sync. */
   savePositions(id: string, shards: RecentState["shards"]): void {
-    const [identity, previous] = [JSON.stringify({ id, boot: this.boot }), this.sections];
+    const [identity, previous] = [JSON.stringify({ id, boot: this.boot, syncsFirst: true }), this.sections];
     const texts = shards
       ? [`${identity.slice(0, -1)},"shards":[`, ...shards.flatMap(formatPosition), "]}"]
       : [identity];
@@ -213,7 +213,7 @@ export function restoreDroppedTables(
   const getRecentState = (id: string): RecentState => {
     if (recentState !== undefined) return recentState;
     const saved = readPositions(place, id);
-    if (saved?.isSameBoot) lostEntries = saved.shards.map((_, shard) => new LostEntries(place.folder, shard));
+    if (saved?.hasSentRows) lostEntries = saved.shards.map((_, shard) => new LostEntries(place.folder, shard));
     return { shards: saved?.shards, sent: [] };
   };
   let reason = "file is missing or empty";

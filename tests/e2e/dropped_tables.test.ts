@@ -84,6 +84,9 @@ for (const shutdown of ["stop", "kill"] as const) {
   });
 }
 
+/** Makes saved positions look like those of a version that published without syncing first. */
+const WITHOUT_SYNC = { syncsFirst: undefined };
+
 /**
  * Kills a node after `write`, and resets its saved positions to before it, as if the kill had come between a commit and
  * their update.
@@ -101,16 +104,18 @@ async function killWithOldPositions({ a, converged }: Cluster, write: () => Prom
   writeFileSync(path, JSON.stringify({ ...positions, ...overrides }));
 }
 
-test("a killed node does not replay its last changes over the writes whose entries were dropped", async (cluster) => {
-  const { a, b } = cluster;
-  const write = () => a.app.script("UPDATE account SET balance = 1; INSERT INTO account VALUES ('ben', 1)");
-  await killWithOldPositions(cluster, write);
-  await a.app.script("UPDATE account SET balance = 2; DELETE FROM account WHERE id = 'ben'");
-  await dropInternalTables(a);
-  await b.app.script("INSERT INTO account VALUES ('cid', 3)");
-  await a.start();
-  await waitForRows([a, b], [["ada", 2], ["cid", 3]]);
-});
+for (const [node, positions] of [["rebooted node", { boot: "earlier" }], ["killed node of 0.11", WITHOUT_SYNC]]) {
+  test(`a ${node} does not replay its last changes over the writes whose entries were dropped`, async (cluster) => {
+    const { a, b } = cluster;
+    const write = () => a.app.script("UPDATE account SET balance = 1; INSERT INTO account VALUES ('ben', 1)");
+    await killWithOldPositions(cluster, write, positions);
+    await a.app.script("UPDATE account SET balance = 2; DELETE FROM account WHERE id = 'ben'");
+    await dropInternalTables(a);
+    await b.app.script("INSERT INTO account VALUES ('cid', 3)");
+    await a.start();
+    await waitForRows([a, b], [["ada", 2], ["cid", 3]]);
+  });
+}
 
 soakOnly(test)("a killed node replays its change that follows another node's change", async (cluster) => {
   const { a, b, converged } = cluster;
@@ -125,9 +130,10 @@ soakOnly(test)("a killed node replays its change that follows another node's cha
   await waitForRows([a, b], [["ada", 2], ["ben", 3]]);
 });
 
-test("a node replays its last changes after a reboot, because a power failure may have undone them", async (cluster) => {
+test("a node replays the last changes of 0.11 after a reboot, because a power failure may have undone them", async (cluster) => {
   const { a, b } = cluster;
-  await killWithOldPositions(cluster, () => a.app.script("UPDATE account SET balance = 1"), { boot: "earlier" });
+  const positions = { ...WITHOUT_SYNC, boot: "earlier" };
+  await killWithOldPositions(cluster, () => a.app.script("UPDATE account SET balance = 1"), positions);
   await a.app.script("UPDATE account SET balance = 0; INSERT INTO account VALUES ('ben', 3)");
   await dropInternalTables(a);
   await a.start();
