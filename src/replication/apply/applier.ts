@@ -279,6 +279,9 @@ export class Applier {
   ): boolean {
     const { message, verdict } = delivery;
     if (!verdict.accepted) return true;
+    const epoch = (progress.lastAccepted.get(message.origin) ?? this.getLastAccepted(shard, message.origin))?.epoch ??
+      0;
+    assertInvariant(verdict.newEpoch ? message.epoch > epoch : message.epoch === epoch, "epochs are applied in order");
     progress.lastAccepted.set(message.origin, verdict.seen!);
     for (const closed of verdict.closed ?? []) progress.lastAccepted.set(...closed);
     if (verdict.revoked !== undefined) {

@@ -18,7 +18,7 @@
  *
  * A message with a payload waits until the commits before it are durable (I10), and later messages wait behind it.
  */
-import { errorMessage } from "../../core/errors.ts";
+import { assertInvariant, errorMessage } from "../../core/errors.ts";
 import type { Delivery, LastAccepted } from "../../wire/acceptance.ts";
 import type { MessageHeader, MessageKind } from "../../wire/change.ts";
 import type { LeaseRecord } from "../../wire/lease_records.ts";
@@ -157,6 +157,8 @@ export class Publisher {
   /** The nonce of another process that has published a higher epoch under this node's ID. */
   private rivalNonce: string | undefined;
   private failedInState: PublisherState["kind"] | undefined;
+  /** True once a message was about to overtake a sync. `step` reports this, because `transmit` also runs in callbacks. */
+  private hasOvertakenSync = false;
   /** Raised while publishing fails persistently. */
   readonly failing: Condition;
 
@@ -250,6 +252,7 @@ export class Publisher {
    * @param seen The last accepted message from this node.
    */
   step(cursor: number, seen: LastAccepted | undefined): void {
+    assertInvariant(!this.hasOvertakenSync, "nothing is published before it is durable");
     if (!this.options.stream.connected || this.options.clock.now() < this.notBefore) return;
     if (this.state.kind === "starting" && this.state.end === undefined) this.fetchStreamEnd();
     if (this.state.kind === "starting" && this.state.end !== undefined && cursor >= this.state.end) {
@@ -499,6 +502,9 @@ export class Publisher {
   }
 
   private transmit(message: OutgoingMessage): void {
+    const firstWaiting = this.unacknowledged.values().find((other) => other.awaitsSync || other === message);
+    if (firstWaiting?.awaitsSync) this.hasOvertakenSync = true;
+    if (this.hasOvertakenSync) return this.options.wake();
     const { header, data } = message;
     const attempt = this.attempt;
     this.inFlight++;

@@ -122,6 +122,26 @@ test("a message at or before the cursor is never applied", async () => {
   assert.deepEqual(b.rows("SELECT v FROM t"), [["newer"]]);
 });
 
+for (const [step, newEpoch] of [[-1, false], [1, false], [0, true]] as const) {
+  test(`a wrongly accepted message is not applied if its epoch differs by ${step}`, async () => {
+    await using pair = await corePair(SCHEMA);
+    const { a, b, stream } = pair;
+    await pair.converged();
+    a.run("INSERT INTO t VALUES (1, 'one')");
+    a.node.publish(0);
+    stream.flush();
+    b.node.receive(0, Infinity);
+    const apply = b.node.engine.applyNext.bind(b.node.engine);
+    b.node.engine.applyNext = (queues) => {
+      const delivery = queues.get(0)![0]!;
+      const message = { ...delivery.message, epoch: delivery.message.epoch + step };
+      return apply(new Map([[0, [{ ...delivery, message, verdict: { ...delivery.verdict, newEpoch } }]]]));
+    };
+    assert.throws(() => b.node.apply(0), /epochs are applied in order/);
+    assert.deepEqual(b.rows("SELECT v FROM t"), []);
+  });
+}
+
 test("a batch that lacks a stored part is not applied", async () => {
   await using pair = await corePair(SCHEMA, { frameBytes: 100 });
   const { a, b, stream } = pair;

@@ -1,6 +1,7 @@
 /** Checks that nothing leaves a node before it is durable there (I10), with a disk whose syncs the test controls. */
 import assert from "node:assert/strict";
 import { test } from "node:test";
+import { Publisher } from "../../../src/replication/stream/publisher.ts";
 import { systemRuntime } from "../../../src/runtime/system_runtime.ts";
 import { waitUntil } from "../../harness/cluster.ts";
 import { type MemoryCluster, memoryCluster } from "../../harness/memory_cluster.ts";
@@ -57,6 +58,28 @@ test("a failed sync publishes nothing, and is reported until it succeeds", async
   disk.state = "working";
   await waitUntil("the sale arrives", () => server.value(ITEMS) === "a");
   assert.deepEqual(tillNode.status().stops, []);
+});
+
+test("a bug that skips the wait for a sync publishes nothing, and is reported", async () => {
+  await using cluster = await memoryCluster();
+  const { disk, till, server, tillNode, serverNode } = await startPair(cluster);
+  const original = Object.getOwnPropertyDescriptor(Publisher.prototype, "awaitsSync")!;
+  Object.defineProperty(Publisher.prototype, "awaitsSync", { get: () => false });
+  try {
+    disk.state = "slow";
+    till.app.exec("INSERT INTO sale VALUES ('a')");
+    const isReported = () => /internal error.*published before it is durable/.test(tillNode.status().stops.join());
+    await waitUntil("the violation is reported", isReported);
+  } finally {
+    Object.defineProperty(Publisher.prototype, "awaitsSync", original);
+  }
+  await serverNode.inSync(new AbortController().signal);
+  assert.equal(server.value(ITEMS), null);
+
+  disk.state = "working";
+  await tillNode.stop();
+  await till.start();
+  await waitUntil("the sale arrives after a restart", () => server.value(ITEMS) === "a");
 });
 
 test("a lease holder that cannot sync confirms nothing, and another node takes the lease", async () => {
