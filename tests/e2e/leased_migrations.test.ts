@@ -4,7 +4,6 @@ import { randomBytes } from "node:crypto";
 import { rm, writeFile } from "node:fs/promises";
 import { test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
-import { listConflicts } from "../../src/node/admin/conflicts.ts";
 import { confirmDrop, decideSchema, readClusterSchema } from "../../src/schema/admin.ts";
 import { openDatabase } from "../../src/sqlite/driver/connection.ts";
 import { findDatabase } from "../../src/state/data_directory.ts";
@@ -22,26 +21,13 @@ import { purgeStream } from "../harness/nats.ts";
 import { soakOnly } from "../harness/soak.ts";
 import { tempFolder } from "../harness/tmp.ts";
 import { skipTest } from "../harness/skip.ts";
+import { listSkipped, numbers, rebuild, SHOP, TO_CENTS } from "../harness/leased_shop.ts";
 
-const numbers = (count: number) => `WITH n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT ${count})`;
-const SHOP = `CREATE TABLE price(id INTEGER PRIMARY KEY, amount INT NOT NULL, note TEXT);
-  ${numbers(20)} INSERT INTO price SELECT i, i, 'note ' || i FROM n;
-  CREATE TABLE device(name TEXT NOT NULL PRIMARY KEY, owner TEXT);
-  CREATE TABLE coupon(code TEXT NOT NULL PRIMARY KEY)`;
-const rebuild = (table: string, columns: string, values: string) =>
-  `BEGIN IMMEDIATE; CREATE TABLE new__${table}(${columns}); INSERT INTO new__${table} SELECT ${values} FROM ${table};
-  DROP TABLE ${table}; ALTER TABLE new__${table} RENAME TO ${table}; COMMIT`;
-const TO_CENTS = rebuild(
-  "price",
-  "id INTEGER PRIMARY KEY, amount INT NOT NULL UNIQUE, note TEXT",
-  "id, 100 * amount, note",
-);
 /** Adds a table that cannot be compressed. */
 const ADD_PHOTO = `CREATE TABLE photo(id INT PRIMARY KEY, data);
   INSERT INTO photo VALUES (1, x'${randomBytes(1_000_000).toString("hex")}')`;
 
 const isTransferring = ({ node }: MigratingNode) => node.status().migration?.phase === "transferring";
-const listSkipped = async ({ path }: MigratingNode) => (await listConflicts(path, {})).map(({ table }) => table).sort();
 
 test("other nodes see nothing of a command's steps until it ends, and then what it committed before failing", async () => {
   await using cluster = await startMigratingCluster(SHOP);
@@ -110,58 +96,6 @@ test(
     assert.ok(!b.events.includes("resync_started"));
   },
 );
-
-test("a migration without the lease keeps the confirmed rows that it missed, or reports them", async () => {
-  await using cluster = await startMigratingCluster(SHOP);
-  const { nodes: [a, b], plain } = cluster;
-  await a.stop();
-  const fitting = `INSERT INTO device VALUES ('phone', 'ann'), ('watch', 'ann'); UPDATE device SET owner = 'bob';
-    DELETE FROM device WHERE name = 'watch'; INSERT INTO price(id, amount) VALUES (21, 21)`;
-  await b.lock(`${fitting}; INSERT INTO device VALUES ('nobody''s', NULL); INSERT INTO coupon VALUES ('SALE');
-    UPDATE price SET note = 'dropped' WHERE id = 1`);
-  const migration = `${rebuild("device", "name TEXT NOT NULL, owner TEXT NOT NULL, PRIMARY KEY(name, owner)", "*")};
-    DROP TABLE coupon; ALTER TABLE price ADD COLUMN cents INT; UPDATE price SET cents = 100 * amount;
-    ALTER TABLE price DROP COLUMN note`;
-  a.app.exec(migration);
-  await a.start();
-  plain.exec(`${migration}; ${fitting}`);
-  await cluster.assertEqual();
-  assert.deepEqual(await listSkipped(a), ["coupon", "device", "price"]);
-  assert.ok(a.events.includes("rows_do_not_fit"));
-});
-
-test("a migration that all nodes run at once takes effect once", async () => {
-  await using cluster = await startMigratingCluster(SHOP);
-  for (const db of [cluster.plain, ...cluster.nodes.map(({ app }) => app)]) db.exec(TO_CENTS);
-  await cluster.assertEqual();
-  assert.equal(cluster.nodes.filter(({ events }) => events.includes("migration_repeated")).length, 2);
-});
-
-test("migrations of different tables without the lease both take effect", async () => {
-  await using cluster = await startMigratingCluster(SHOP);
-  const { nodes: [a, b], plain } = cluster;
-  for (const db of [plain, a.app]) db.exec(TO_CENTS);
-  for (const db of [plain, b.app]) db.exec("ALTER TABLE coupon RENAME TO voucher; INSERT INTO voucher VALUES ('SALE')");
-  await cluster.assertEqual();
-});
-
-test("a receiver's pending writes are kept if they fit, and are otherwise logged", async () => {
-  await using cluster = await startMigratingCluster(`${SHOP}; INSERT INTO device VALUES ('phone', 'ann')`);
-  const { nodes: [a, b], plain } = cluster;
-  await b.stop();
-  const fitting = `INSERT INTO price VALUES (21, 21, 'new'); UPDATE price SET note = 'edited' WHERE id = 1;
-    DELETE FROM price WHERE id = 2; INSERT INTO device VALUES ('watch', 'bob')`;
-  b.app.exec(`${fitting}; INSERT INTO price VALUES (22, 300, 'taken'); UPDATE price SET amount = 0 WHERE id = 4;
-    UPDATE device SET owner = 'bob'; INSERT INTO coupon VALUES ('SALE')`);
-  await cluster.migrate(a, `${TO_CENTS}; DROP TABLE coupon; UPDATE device SET owner = upper(owner)`);
-  await b.start();
-  plain.exec(fitting);
-  await cluster.assertEqual();
-  assert.deepEqual(await listSkipped(b), ["coupon", "device", "price", "price", "price"]);
-  // The delete fits, but has not seen the converted amount.
-  const deleted = (await listConflicts(b.path, { table: "price" })).filter(({ loser }) => loser.row?.id === 2);
-  assert.deepEqual(deleted.map(({ kind, loser }) => [kind, loser.row?.amount]), [["update/delete", 200]]);
-});
 
 soakOnly(test)(
   "a receiver's pending row does not displace a migration's row with the same computed UNIQUE value",

@@ -6,27 +6,11 @@ import { textKey } from "../../src/core/registry_client.ts";
 import { waitUntil } from "../harness/cluster.ts";
 import { listConflicts } from "../../src/node/admin/conflicts.ts";
 import { decideSchema } from "../../src/schema/admin.ts";
-import { clearChangeLogs } from "../../src/sqlite/changelog/change_log.ts";
 import { openDatabase } from "../../src/sqlite/driver/connection.ts";
-import { recordGap } from "../../src/sqlite/metadata/capture_gaps.ts";
 import { formatStatus, readStatus } from "../../src/state/status.ts";
 import { purgeStream } from "../harness/nats.ts";
-import { HISTORY, migrateOnce, startSidecars } from "../harness/upgrading_cluster.ts";
-
-const TABLES = `CREATE TABLE account(id INTEGER PRIMARY KEY, name TEXT NOT NULL);
-  CREATE TABLE price(id INTEGER PRIMARY KEY, account INT REFERENCES account, amount INT, note TEXT);
-  INSERT INTO account VALUES (1, 'ann');
-  WITH n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 9) INSERT INTO price SELECT i, 1, i, 'note' || i FROM n`;
-const SHOP = `${HISTORY}; ${TABLES}`;
-const RESULTS = [
-  "SELECT name FROM account",
-  "SELECT name, amount, note FROM price JOIN account ON account = account.id",
-];
-const TO_CENTS = "UPDATE price SET amount = 100 * amount";
-const REBUILD = `CREATE TABLE new__account(id INTEGER PRIMARY KEY, name TEXT NOT NULL, plan TEXT NOT NULL);
-  INSERT INTO new__account SELECT *, 'free' FROM account; DROP TABLE account; ALTER TABLE new__account RENAME TO account`;
-const signUp = (values: string) =>
-  `INSERT INTO account VALUES (NULL, ${values}); INSERT INTO price VALUES (NULL, last_insert_rowid(), 0, 'welcome')`;
+import { migrateOnce, startSidecars } from "../harness/upgrading_cluster.ts";
+import { REBUILD, RESULTS, SHOP, signUp, TABLES, TO_CENTS } from "../harness/sidecar_shop.ts";
 
 for (const source of ["the image", "a snapshot"]) {
   test(`a node that repeats a data migration keeps its other writes when it receives ${source}`, async () => {
@@ -80,111 +64,6 @@ test("inserts around a rebuild are all kept with their children, and a replaced 
   assert.deepEqual(logged.filter((entry) => !entry.endsWith("renumbered")), ["account update/update"]);
   assert.ok(logged.includes("account renumbered"), String(logged));
 });
-
-test("references follow a renumbered row through a shared ID and through composite keys", async () => {
-  await using cluster = await startSidecars(
-    `${SHOP}; CREATE TABLE seller(account INTEGER PRIMARY KEY REFERENCES account);
-    CREATE TABLE offer(title TEXT PRIMARY KEY, seller INT REFERENCES seller);
-    CREATE TABLE shelf(number INT, owner INT REFERENCES account, PRIMARY KEY (number, owner));
-    CREATE TABLE book(title TEXT PRIMARY KEY, shelf INT, owner INT, FOREIGN KEY (shelf, owner) REFERENCES shelf)`,
-  );
-  const { nodes: [a, b], plain } = cluster;
-  await b.stop();
-  for (const db of [plain, a.app, b.app]) migrateOnce(db, "plans", REBUILD);
-  for (const [name, { app }] of Object.entries({ a, b })) {
-    for (const db of [plain, app]) {
-      db.exec(`INSERT INTO account VALUES (NULL, '${name}', 'paid'); INSERT INTO seller VALUES (last_insert_rowid());
-        INSERT INTO offer VALUES ('of ${name}', last_insert_rowid());
-        INSERT INTO shelf SELECT 2, id FROM account WHERE name = '${name}';
-        INSERT INTO book SELECT 'by ${name}', 2, id FROM account WHERE name = '${name}'`);
-    }
-  }
-  await cluster.settle();
-  await b.start();
-  await cluster.settle();
-  cluster.assertResults(
-    "SELECT name, title FROM offer JOIN seller ON seller = account JOIN account ON account = id",
-    "SELECT name, title, shelf, number FROM book JOIN shelf USING (owner) JOIN account ON owner = id",
-  );
-});
-
-test("a row that a repeating node has displaced is removed everywhere, although the image replaces its displacer", async () => {
-  await using cluster = await startSidecars(`${SHOP}; CREATE UNIQUE INDEX price_note ON price(note)`);
-  const { nodes: [a, b] } = cluster;
-  await b.stop();
-  b.app.exec("UPDATE OR REPLACE price SET note = 'note2' WHERE id = 1");
-  for (const { app } of [a, b]) migrateOnce(app, "first", "UPDATE price SET note = 'first' WHERE id = 1");
-  await cluster.settle();
-  await b.start();
-  await cluster.settle();
-  assert.deepEqual(a.column("SELECT note FROM price WHERE id <= 3 ORDER BY id"), ["first", "note3"]);
-});
-
-test("rows that a migration has missed follow a table whose name it has reused", async () => {
-  await using cluster = await startSidecars(SHOP);
-  const { nodes: [a, b], plain } = cluster;
-  await a.stop();
-  for (const db of [plain, b.app]) db.exec("UPDATE price SET amount = 0 WHERE id = 1; DELETE FROM price WHERE id = 2");
-  await cluster.settle();
-  const archive = `ALTER TABLE price RENAME TO old_price;
-    CREATE TABLE price(id INTEGER PRIMARY KEY, account INT, amount INT, note TEXT)`;
-  for (const db of [plain, a.app]) migrateOnce(db, "archive", archive);
-  await a.start();
-  await cluster.assertEqual();
-});
-
-test("a search index that a migration fills has its rows on every node, and those of pending writes", async () => {
-  await using cluster = await startSidecars(SHOP);
-  const { nodes: [a, b], plain } = cluster;
-  await b.stop();
-  for (const db of [plain, b.app]) db.exec(signUp("'bob'"));
-  const addSearch =
-    `CREATE VIRTUAL TABLE search USING fts5(name); INSERT INTO search(rowid, name) SELECT * FROM account;
-    CREATE TRIGGER indexing AFTER INSERT ON account BEGIN INSERT INTO search(rowid, name) VALUES (new.id, new.name); END`;
-  for (const db of [plain, a.app]) migrateOnce(db, "search", addSearch);
-  await cluster.settle();
-  await b.start();
-  await cluster.settle();
-  cluster.assertResults("SELECT name FROM search('ann OR bob')");
-  assert.ok(!b.events.includes("local_table_outdated"));
-});
-
-test("a node with an unrepaired table that an image patches resyncs and keeps its uncaptured insert", async () => {
-  await using cluster = await startSidecars(SHOP);
-  const { nodes: [a, b], plain } = cluster;
-  await b.stop();
-  for (const db of [plain, b.app]) db.exec("INSERT INTO price VALUES (20, 1, 0, 'uncaptured')");
-  {
-    using db = openDatabase(b.path);
-    clearChangeLogs(db);
-    recordGap(db, { table: "price", id: "0123456789abcdef", logged: 0 }, 1);
-  }
-  for (const db of [plain, a.app]) migrateOnce(db, "cents", TO_CENTS);
-  await cluster.settle();
-  await b.start();
-  await cluster.settle();
-  cluster.assertResults(...RESULTS);
-});
-
-for (const source of ["the image", "a snapshot"]) {
-  test(`a node that is ahead of ${source} publishes its further migration and its writes`, async () => {
-    await using cluster = await startSidecars(SHOP);
-    const { nodes: [a, b], plain } = cluster;
-    await b.stop();
-    for (const db of [plain, a.app, b.app]) migrateOnce(db, "cents", TO_CENTS);
-    await cluster.settle();
-    for (const db of [plain, a.app]) db.exec(`UPDATE price SET amount = 1 WHERE id = 6; ${signUp("'eve'")}`);
-    for (const db of [plain, b.app]) {
-      migrateOnce(db, "plans", `${REBUILD}; ALTER TABLE price ADD COLUMN tax; UPDATE price SET tax = 7 WHERE id < 9`);
-      db.exec("INSERT INTO account VALUES (NULL, 'bob', 'paid')");
-    }
-    await cluster.settle();
-    if (source === "a snapshot") await purgeStream(cluster.server);
-    await b.start();
-    await cluster.settle();
-    cluster.assertResults(...RESULTS, "SELECT tax FROM price", "SELECT * FROM schema_migrations");
-  });
-}
 
 test("a node with another recorded migration waits for a decision, and then keeps its writes", async () => {
   await using cluster = await startSidecars(SHOP);
@@ -256,15 +135,6 @@ test("rows keep arriving while scratch tables come and go", async () => {
     from!.app.exec(`UPDATE price SET amount = ${amount} WHERE id = 9`);
     await cluster.until("the row arrives", () => to!.column("SELECT amount FROM price WHERE id = 9")[0] === amount);
   }
-});
-
-test("columns that two nodes add to one table at the same time both take effect", async () => {
-  await using cluster = await startSidecars(SHOP);
-  const { nodes: [a, b], plain } = cluster;
-  for (const db of [plain, a.app]) db.exec("ALTER TABLE price ADD COLUMN tax; UPDATE price SET tax = id");
-  for (const db of [plain, b.app]) db.exec("ALTER TABLE price ADD COLUMN fee; UPDATE price SET fee = -id");
-  await cluster.settle();
-  cluster.assertResults("SELECT id, tax, fee FROM price");
 });
 
 test("a node that loses the lease while it sends an image keeps its migration and its writes", async () => {

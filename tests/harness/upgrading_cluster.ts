@@ -16,6 +16,11 @@ export function migrateOnce(db: DatabaseSync, name: string, sql: string): boolea
   return isNew;
 }
 
+/** Returns the sorted rows of each query. */
+export function readResults(db: DatabaseSync, queries: readonly string[]): string[][] {
+  return queries.map((sql) => db.prepare(sql).all().map(Object.values).map(String).sort());
+}
+
 export async function startSidecars(schema: string, journal = "WAL") {
   const options = Array(3).fill({ schema: undefined, virtualTables: false });
   const cluster = await startMigratingCluster(schema, options, { usesLease: false, journal });
@@ -38,9 +43,9 @@ export async function startSidecars(schema: string, journal = "WAL") {
       }),
     /** Checks that each query has the same result on the running nodes as on the plain database. */
     assertResults(...queries: string[]) {
-      const read = (db: DatabaseSync) =>
-        queries.map((sql) => db.prepare(sql).all().map(Object.values).map(String).sort());
-      for (const { app } of listRunning()) assert.deepEqual(read(app), read(cluster.plain));
+      for (const { app } of listRunning()) {
+        assert.deepEqual(readResults(app, queries), readResults(cluster.plain, queries));
+      }
     },
   });
 }
