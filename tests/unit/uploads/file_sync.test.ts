@@ -32,6 +32,7 @@ import { formatStatus, readStatus } from "../../../src/state/status.ts";
 import { type MemoryCluster, memoryCluster } from "../../harness/memory_cluster.ts";
 import { createRecordingLog } from "../../harness/recording_log.ts";
 import { tempFolder } from "../../harness/tmp.ts";
+import { soakOnly } from "../../harness/soak.ts";
 
 const { signal } = new AbortController();
 const until = async (holds: () => boolean | Promise<boolean>) =>
@@ -138,7 +139,8 @@ function readDirectoryModes(root: string): Record<string, number> {
 }
 
 for (const isWatched of [true, false]) {
-  testPair(`directories and their modes replicate, ${isWatched ? "with" : "without"} events`, async (a, b) => {
+  const register = isWatched ? testPair : soakOnly(testPair);
+  register(`directories and their modes replicate, ${isWatched ? "with" : "without"} events`, async (a, b) => {
     const expectAfter = async (site: Site, action: () => unknown, modes: Record<string, number>) => {
       await site.run(action);
       for (const { run, at } of [a, b, a]) assert.deepEqual(await run().then(() => readDirectoryModes(at())), modes);
@@ -463,7 +465,8 @@ for (const isOlder of [true, false]) {
 }
 
 for (const isWatched of [true, false]) {
-  testPair(
+  const register = isWatched ? testPair : soakOnly(testPair);
+  register(
     `a skipped file fails its request and the repetition, ${isWatched ? "with" : "without"} events`,
     async (a, b) => {
       const files = await a.request(() => a.write("old", "photo"));
