@@ -72,7 +72,11 @@ soakOnly(test)(
     ];
     const [[invite], [joinCommand]] = readSectionBlocks("Add a machine") as [[string], [string]];
     const [takeOver] = readSectionBlocks("If the first machine is lost") as [string[]];
-    const [[inviteMany], [joinAtEdge]] = readSectionBlocks("2. Join each device") as [[string], [string]];
+    const [[inviteMany]] = readSectionBlocks("3. Join each device") as [[string]];
+    const readDeviceFile = (language: string) =>
+      readSectionBlocks("3. Join each device", language)[0]!.join("\n").replaceAll("/srv/shop", third);
+    writeFileSync(join(third, "shop.toml"), readDeviceFile("toml"));
+    const joinAtEdge = `marmot --config shop.toml ${readDeviceFile("ini").replace("MARMOT_JOIN=", "--join ")}`;
     const createGatewayFlags = async () => ["--broker-addr", `127.0.0.1:${await freePort()}`] as const;
     const sendInvitation = async (line: string, from: string, to: string) => {
       const [flag, address] = await createGatewayFlags();
