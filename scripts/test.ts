@@ -21,11 +21,11 @@ import process, { env } from "node:process";
 import { fileURLToPath } from "node:url";
 import { parseArgs } from "node:util";
 import { ensureNatsServer } from "./nats_server.ts";
+import { estimateDuration, readDurations } from "./test_durations.ts";
 import { bundleMarmot, resolvePython } from "./test_environment.ts";
 import {
   describeFailures,
   describeTotals,
-  DURATIONS_FILE,
   joinJUnit,
   type RunSummary,
   type TestCase,
@@ -53,7 +53,6 @@ const MAX_SEED = 2 ** 30;
 const SLOWEST_SHOWN = 5;
 /** More failed files than this are not caused by load. */
 const MAX_REPEATED_FILES = 5;
-const UNRECORDED_SECONDS = 30;
 const RESULTS = ".test-results";
 const RECORDED_SKIPS = "MARMOT_TEST_SKIPS";
 /** Other MARMOT_ variables are removed because they would configure the nodes that tests start. */
@@ -123,8 +122,9 @@ async function main(): Promise<number> {
   const isSelected = (file: string) => positionals.length > 0 || suites.some((suite) => isInSuite(file, suite));
   const allJobs = (values.executables ? await preferExecutables(selected, files.filter(isSelected)) : selected)
     .map((job): Job => ({ ...job, omitsSoak: isIntegrationSuite && !suites.includes("soak") }));
-  const durations: RunSummary["seconds"] = JSON.parse(await readFile(DURATIONS_FILE, "utf8"));
-  const estimateSeconds = ({ file }: Job) => durations[file] ?? UNRECORDED_SECONDS;
+  const suite = program === undefined && positionals.length === 0 ? suites.at(-1) : undefined;
+  const durations = readDurations();
+  const estimateSeconds = ({ file }: Job) => estimateDuration(durations, suite ?? "soak", file);
   const jobs = selectShard(allJobs, shard, estimateSeconds);
   if (jobs.length === 0) {
     print(
@@ -155,11 +155,7 @@ async function main(): Promise<number> {
     : await runAll(jobs, concurrency, () => 1, estimateSeconds);
   const results = positionals.length > 0 ? firstResults : await repeatFailures(firstResults);
   for (const [reports, runtime] of runtimes) {
-    await report(
-      runtime,
-      reports,
-      results.filter((result) => result.reports === reports),
-    );
+    await report(suite, runtime, reports, results.filter((result) => result.reports === reports));
   }
   const totals = total(results.flatMap((result) => result.cases));
   print();
@@ -308,10 +304,16 @@ function killGroup(group: number): void {
   }
 }
 
-async function report(runtime: TestRuntime, reports: string, results: readonly FileResult[]): Promise<void> {
+async function report(
+  suite: Suite | undefined,
+  runtime: TestRuntime,
+  reports: string,
+  results: readonly FileResult[],
+): Promise<void> {
   const cases = results.flatMap((result) => result.cases);
   const seconds = results.reduce((sum, result) => sum + result.seconds, 0);
   const summary: RunSummary = {
+    suite,
     ...total(cases),
     failures: listFailures(results),
     seconds: Object.fromEntries(results.map(({ file, seconds }) => [file, Math.ceil(seconds)])),

@@ -1,4 +1,5 @@
 /** Derives the results of a test file from its JUnit report, exit code and recorded skips. */
+import type { Suite } from "./test_suites.ts";
 
 export type Outcome = "passed" | "failed" | "skipped";
 
@@ -20,14 +21,13 @@ export interface Totals {
 
 /** The result of one suite on one runtime, as saved in .test-results/. */
 export interface RunSummary extends Totals {
+  /** The slowest suite of the run, or undefined if its files were selected by path or by --program. */
+  readonly suite: Suite | undefined;
   /** One line for each failed test. */
   readonly failures: readonly string[];
   /** The duration of each file. */
   readonly seconds: Readonly<Record<string, number>>;
 }
-
-/** The durations of an earlier run, by which the runner orders the files. */
-export const DURATIONS_FILE: URL = new URL("test_durations.json", import.meta.url);
 
 export interface RunnerOutput {
   /** The path of the test file, relative to the project root. */

@@ -1,18 +1,19 @@
 /**
  * Prints the totals of each run in .test-results, then every failed test, and finally `N passed, N failed`. With
- * --record, it also saves the duration of each file.
+ * --record, it also saves the duration of each file in the suites that ran.
  */
-import { readdir, readFile, writeFile } from "node:fs/promises";
+import { readdir, readFile } from "node:fs/promises";
 import { join } from "node:path";
 import process from "node:process";
-import { describeTotals, DURATIONS_FILE, type RunSummary } from "./test_results.ts";
+import { readDurations, updateDurations, writeDurations } from "./test_durations.ts";
+import { describeTotals, type RunSummary } from "./test_results.ts";
 
 const RESULTS = ".test-results";
 
 const runs = (await readdir(RESULTS)).filter((name) => name.endsWith(".json")).sort();
 const sum = { passed: 0, failed: 0, skipped: 0 };
 const failures: string[] = [];
-const durations = new Map<string, number>();
+const summaries: RunSummary[] = [];
 for (const name of runs) {
   const totals: RunSummary = JSON.parse(await readFile(join(RESULTS, name), "utf8"));
   process.stdout.write(`${name.slice(0, -".json".length)}: ${describeTotals(totals)}\n`);
@@ -20,13 +21,9 @@ for (const name of runs) {
   sum.failed += totals.failed;
   sum.skipped += totals.skipped;
   failures.push(...totals.failures);
-  for (const [file, seconds] of Object.entries(totals.seconds)) {
-    durations.set(file, Math.max(seconds, durations.get(file) ?? 0));
-  }
+  summaries.push(totals);
 }
-if (process.argv.includes("--record")) {
-  await writeFile(DURATIONS_FILE, `${JSON.stringify(Object.fromEntries([...durations].sort()), null, 2)}\n`);
-}
+if (process.argv.includes("--record")) writeDurations(updateDurations(readDurations(), summaries));
 for (const failure of failures) process.stdout.write(`${failure}\n`);
 process.stdout.write(`${describeTotals(sum)}\n`);
 process.exitCode = sum.failed === 0 && sum.passed > 0 ? 0 : 1;

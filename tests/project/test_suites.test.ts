@@ -3,6 +3,7 @@ import assert from "node:assert/strict";
 import { readdirSync, readFileSync } from "node:fs";
 import { join } from "node:path";
 import { test } from "node:test";
+import { estimateDuration, updateDurations } from "../../scripts/test_durations.ts";
 import { parseShard, selectShard } from "../../scripts/test_shards.ts";
 import {
   canTestExecutable,
@@ -45,6 +46,7 @@ test("the fast and integration suites together run every file once, except for s
     "tests/cluster/seed_rollback.test.ts",
     "tests/cluster/seed_rollback_early.test.ts",
     "tests/cluster/take_over.test.ts",
+    "tests/cluster/two_machines_cut_off.test.ts",
     "tests/e2e/backup_docs.test.ts",
     "tests/e2e/cluster_clone.test.ts",
     "tests/e2e/deferred.test.ts",
@@ -86,6 +88,17 @@ test("the shards run each file once, and differ by less than the heaviest file",
     const loads = shards.map((files) => files.reduce((sum, file) => sum + weigh(file), 0));
     assert.ok(Math.max(...loads) - Math.min(...loads) < Math.max(...FILES.map(weigh)));
   }
+});
+
+test("a run records the durations of its own suite, and other suites fall back to them", () => {
+  const durations = updateDurations({ fast: { a: 1 }, integration: { removed: 2 }, soak: { b: 90 } }, [
+    { suite: "integration", seconds: { b: 20, c: 5 } },
+    { suite: "integration", seconds: { b: 10 } },
+    { suite: undefined, seconds: { b: 99 } },
+  ]);
+  assert.deepEqual(durations, { fast: { a: 1 }, integration: { b: 20, c: 5 }, soak: { b: 90 } });
+  assert.deepEqual(["a", "b", "c"].map((file) => estimateDuration(durations, "soak", file)), [1, 90, 5]);
+  assert.equal(estimateDuration(durations, "integration", "b"), 20);
 });
 
 test("a shard must be one of its parts", () => {
