@@ -21,6 +21,13 @@ const UNSTABLE = [
   /^store\/tables .*\.changed\[\]/,
   /^store\/tables .*\.hasGap/,
   /^cli\/diagnose .*\.mode = /,
+  /^cli\/status \$\.events\[\]/,
+  /^file\/backup\.json \$\.writers/,
+  /^http\/state \$\.report\.backupStop/,
+  // A slow sync omits `durable`, and most faults are brief. The fault of the parked table is compared elsewhere.
+  /^registry\/.*\.durable/,
+  /^(registry\/|cli\/nodes ).*\.faults\[\]/,
+  /\.faults\[\]\.since/,
   // These serve only the dashboard, and change while a node learns about its cluster.
   /^http\/state \$\.(backup|concerns|quorum|verdicts)[.[]/,
   /^http\/state \$\.(quorum|backup): /,

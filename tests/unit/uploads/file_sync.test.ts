@@ -407,6 +407,7 @@ for (const wasImported of [true, false]) {
     if (!wasImported) return assert.deepEqual(await b.request(), { "album/passport": "private" });
     assert.deepEqual([fs.readdirSync(a.at()), await b.request(), a.listDisplaced()], [[], {}, ["private"]]);
     assert.deepEqual(b.mirror["context"].tables.listImports(), []);
+    assert.ok(fs.existsSync(join(dirname(previous), "files-compared")), "version 0.12 has stored this name");
     await a.mirror.stop(signal);
     a.write("added", "text");
     await a.start("e".repeat(32));
