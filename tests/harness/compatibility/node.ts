@@ -53,11 +53,20 @@ export class VersionedNode implements AsyncDisposable {
   }
 
   /** Starts the node and waits until it is connected to the broker. */
-  async start(...flags: string[]): Promise<void> {
+  start(...flags: string[]): Promise<void> {
+    return this.#launch(flags, true);
+  }
+
+  /** Starts a node that cannot reach the broker, and waits until it reports that. */
+  startOffline(): Promise<void> {
+    return this.#launch([], false);
+  }
+
+  async #launch(flags: readonly string[], isConnected: boolean): Promise<void> {
     const { pid } = this.#process = await startProgram([...this.command, this.path, ...this.flags, ...flags]);
-    await this.until("the node is connected", () => {
+    await this.until(`the node is ${isConnected ? "connected" : "offline"}`, () => {
       const status = this.readJson<{ pid: number; connected: boolean }>("status.json");
-      return status?.pid === pid && status.connected;
+      return status?.pid === pid && status.connected === isConnected;
     });
   }
 

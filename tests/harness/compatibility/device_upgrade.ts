@@ -1,0 +1,167 @@
+/**
+ * Upgrades a release's server and its devices node by node under writes, with the options of docs/plain/offline.md.
+ * Two devices are offline with pending writes while the server upgrades and migrates. One of them upgrades before it
+ * returns, and the other afterwards. Each version also joins a server of the other, and verifies the mixed cluster.
+ * Every node and the backup must equal a plain database that ran the same writes.
+ */
+import assert from "node:assert/strict";
+import { mkdirSync } from "node:fs";
+import { basename } from "node:path";
+import { DatabaseSync } from "node:sqlite";
+import type { StatusReport } from "../../../src/state/status.ts";
+import type { VerifyReport } from "../../../src/state/verify_report.ts";
+import { differingTables, dumpDatabase } from "../database_dump.ts";
+import { runProgram, WAIT_TIMEOUT_MS } from "../process.ts";
+import { marmotCommand } from "../runtime.ts";
+import { SlowLink } from "../slow_link.ts";
+import { tempFolder } from "../tmp.ts";
+import { redirectInvitation } from "./join_protocol.ts";
+import { readKeptSettings } from "./kept_settings.ts";
+import { VersionedNode } from "./node.ts";
+
+const WRITE_INTERVAL_MS = 300;
+const IMPORTED_ROWS = 2_000;
+const SERVER_FLAGS = ["--wal", "--id-block", "4096", "--retention-age", "30d", "--schema", "replicated"];
+/** Each node counts in its own column of one shared row. */
+const SCHEMA = `CREATE TABLE sales(id INTEGER PRIMARY KEY, item TEXT, quantity INT DEFAULT 1);
+  CREATE TABLE totals(name TEXT NOT NULL PRIMARY KEY, server INT, till INT, kiosk INT, van INT, boat INT);
+  INSERT INTO totals VALUES ('writes', 0, 0, 0, 0, 0)`;
+
+/** Writes to each of its nodes at intervals, and repeats every write in the plain database. */
+class Shop implements Disposable {
+  readonly nodes: VersionedNode[] = [];
+  readonly #plain: DatabaseSync;
+  readonly #timer = setInterval(() => this.#isPaused || this.#writeToEachNode(), WRITE_INTERVAL_MS);
+  #isPaused = false;
+  #round = 0;
+
+  constructor(readonly plainPath: string) {
+    this.#plain = new DatabaseSync(plainPath);
+    this.#plain.exec("PRAGMA synchronous = OFF");
+  }
+
+  exec(node: VersionedNode, sql: string): void {
+    for (const db of [node, this.#plain]) db.exec(`BEGIN IMMEDIATE; ${sql}; COMMIT`);
+  }
+
+  /** The plain database gets the IDs that the application saw, and so rejects one that two nodes have assigned. */
+  sell(node: VersionedNode, item: string, count: number): void {
+    const rows = node.query(`WITH n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT ${count})
+      INSERT INTO sales(item) SELECT '${item}' FROM n RETURNING id`);
+    this.#plain.exec(`INSERT INTO sales(id, item) VALUES ${rows.map(({ id }) => `(${id}, '${item}')`)}`);
+  }
+
+  /** Pauses the writes until every node equals the plain database. */
+  async untilEqual(): Promise<void> {
+    this.#isPaused = true;
+    const expected = dumpDatabase(this.plainPath);
+    for (const node of this.nodes) {
+      const isEqual = () => differingTables(dumpDatabase(node.path), expected).length === 0;
+      await node.until("it equals the plain database", isEqual);
+    }
+    this.#isPaused = false;
+    console.log(`The server and its devices have the ${expected.sales!.rows.length} sales of the plain database.`);
+  }
+
+  stopWriting(): void {
+    clearInterval(this.#timer);
+  }
+
+  [Symbol.dispose](): void {
+    this.stopWriting();
+    this.#plain.close();
+  }
+
+  #writeToEachNode(): void {
+    const round = this.#round++;
+    for (const node of this.nodes) {
+      const name = basename(node.path, ".db");
+      this.sell(node, `${name} ${round}`, 1);
+      const edit = round % 3 === 0 ? "DELETE FROM sales" : "UPDATE sales SET quantity = quantity + 1";
+      this.exec(node, `${edit} WHERE item = '${name} ${round >> 1}'; UPDATE totals SET ${name} = ${name} + 1`);
+    }
+  }
+}
+
+/** The command can fail because of an offline device, but all of `online` must respond and agree. */
+async function verify(node: VersionedNode, online: readonly VersionedNode[]): Promise<void> {
+  const command = [...node.command, "verify", node.path, "--json"];
+  const { stdout, stderr } = await runProgram(command, { timeoutMs: WAIT_TIMEOUT_MS });
+  assert.notEqual(stdout, "", stderr);
+  const { nodes, silent, tables, differences, skipped, failure }: VerifyReport = JSON.parse(stdout);
+  const responded = nodes.map(({ id }) => id).filter((id) => !silent.includes(id));
+  assert.deepEqual(
+    responded.sort(),
+    online.map((one) => one.readJson<{ id: string }>("status.json")!.id).sort(),
+    stdout,
+  );
+  assert.deepEqual([tables, differences, skipped, failure], [2, 0, [], null], stdout);
+  console.log(`${basename(node.path)} has verified ${online.length} nodes.`);
+}
+
+export async function upgradeDevices(release: readonly string[]): Promise<void> {
+  await using folder = await tempFolder();
+  const [store, current] = [folder.file("store"), marmotCommand()];
+  mkdirSync(store);
+  const createDevice = (command: readonly string[], name: string) =>
+    VersionedNode.create(command, folder.file(name), "--wal", "--broker", "never");
+  await using server = await VersionedNode.createSeed(release, folder.file("server.db"), "--store", store);
+  await using link = await SlowLink.to(server.gatewayPort);
+  await using van = await createDevice(release, "van.db");
+  await using boat = await createDevice(release, "boat.db");
+  await using kiosk = await createDevice(current, "kiosk.db");
+  await using till = await createDevice(release, "till.db");
+  using shop = new Shop(folder.file("plain.db"));
+  // The van and the boat must learn no other address than that of the link.
+  const serverFlags = [...SERVER_FLAGS, "--advertise-addr", link.address];
+  const start = async (node: VersionedNode, ...flags: string[]) => {
+    await node.start(...flags);
+    await node.untilRow("SELECT 1 FROM __marmot__node WHERE name = 'lane'");
+    shop.nodes.push(node);
+  };
+  shop.exec(server, SCHEMA);
+  await start(server, ...serverFlags);
+  const invitation = redirectInvitation(await server.invite("--uses", "2"), link.port);
+  for (const device of [van, boat]) await start(device, "--join", invitation);
+  await server.run(["snapshot"]);
+  await start(kiosk, "--join", await server.invite());
+  for (const node of [server, kiosk]) await verify(node, shop.nodes);
+  const settings = await readKeptSettings([server, van, boat], "totals");
+
+  link.isDown = true;
+  link.cut();
+  for (const node of [server, van, boat]) shop.sell(node, "imported", IMPORTED_ROWS);
+  await server.stop();
+  server.command = current;
+  await server.start(...serverFlags);
+  shop.exec(server, "ALTER TABLE sales ADD currency TEXT DEFAULT 'EUR'; PRAGMA user_version = 1");
+  await start(till, "--join", await server.invite());
+  for (const node of [kiosk, till]) await node.untilRow("SELECT 1 FROM pragma_user_version WHERE user_version = 1");
+  await verify(server, [server, kiosk, till]);
+  await van.kill();
+  van.command = current;
+  await van.startOffline();
+  for (const device of [van, boat]) {
+    const { pending } = await device.json<StatusReport>(["status"]);
+    assert.ok(pending.some(({ entries }) => entries >= IMPORTED_ROWS), device.log);
+  }
+  link.isDown = false;
+  await shop.untilEqual();
+  for (const node of [server, boat, van]) await verify(node, shop.nodes);
+
+  for (const device of [till, boat]) {
+    await (device === till ? device.kill() : device.stop());
+    device.command = current;
+    await device.start();
+  }
+  await server.run(["verify"]);
+  shop.stopWriting();
+  await shop.untilEqual();
+  assert.deepEqual(await readKeptSettings([server, van, boat], "totals"), settings);
+  for (const node of shop.nodes) assert.deepEqual(await node.json(["conflicts"]), []);
+  for (const node of shop.nodes) await node.run(["status", "--check"]);
+  await server.run(["verify", "--restore"]);
+  await server.run(["restore", "--store", store, "--to", folder.file("restored.db")]);
+  assert.deepEqual(dumpDatabase(folder.file("restored.db")), dumpDatabase(shop.plainPath));
+  console.log("The server's backup also equals the plain database.");
+}
