@@ -8,23 +8,26 @@ import type { ScenarioContext } from "./scenario.ts";
 
 /** Names the node that answered. HAProxy's own errors lack it. */
 export const NODE_HEADER = "test-node";
+/** The balancer sends it with the health checks of a sidecar. */
+export const HEALTH_TOKEN = crypto.randomUUID();
 
 export interface BalancerOptions {
   readonly port: number;
   readonly targets: Record<NodeName, number>;
-  /** Without Marmot's proxy there is no health route, so HAProxy only checks that it can connect. */
-  readonly hasHealthRoute: boolean;
 }
 
 export async function startBalancer({ deployment, log }: ScenarioContext, options: BalancerOptions): Promise<Program> {
-  const { port, targets, hasHealthRoute } = options;
+  const { port, targets } = options;
   const { program, env } = await ensureHaproxy(log);
-  const [example = []] = blocksOf(readDocument("docs/site/production.md"), "haproxy");
-  const lines = example.filter((line) => hasHealthRoute || !line.includes("httpchk"))
+  const example = deployment.isSidecar
+    ? readDocument("packaging/haproxy-sidecar.cfg").split("\n")
+    : blocksOf(readDocument("docs/site/production.md"), "haproxy")[0]!;
+  const lines = example.filter((line) => !line.trim().startsWith("#"))
     // The checks know each node under one name.
     .filter((line) => !line.includes(" backup "))
     // The clients speak plain HTTP.
-    .map((line) => line.replace(/ ssl crt .*/, ""));
+    .map((line) => line.replace(/ ssl crt .*/, ""))
+    .map((line) => /^(listen|backend) /.test(line) ? `${line}\n  http-response set-header ${NODE_HEADER} %s` : line);
   const locate = (node: NodeName) => {
     const machine = deployment.machine(node);
     return `${targets[node]}${machine ? ` namespace ${machine.namespace}` : ""}`;
@@ -44,6 +47,8 @@ export async function startBalancer({ deployment, log }: ScenarioContext, option
     return `127.0.0.1:${ports[host]}`;
   });
   const file = deployment.folder.file("haproxy.cfg");
-  await writeFile(file, `${config}\n  http-response set-header ${NODE_HEADER} %s\n${relays.join("")}`);
-  return deployment.own(await startProgram([program, "-db", "-f", file], { env }));
+  await writeFile(file, `${config}\n${relays.join("")}`);
+  return deployment.own(
+    await startProgram([program, "-db", "-f", file], { env: { ...env, MARMOT_TOKEN: HEALTH_TOKEN } }),
+  );
 }

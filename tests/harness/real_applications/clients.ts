@@ -28,7 +28,7 @@ export interface Workload {
 
 class NotConfirmedError extends Error {}
 
-/** One user, who sends the position of their last write with each read. */
+/** One user, who keeps the balancer's cookie and sends the position of their last write with each read. */
 export class Client {
   /** The number of reads that did not find what this client had written. */
   staleReads = 0;
@@ -37,6 +37,7 @@ export class Client {
   /** The nodes that have confirmed a write since this set was cleared. */
   readonly confirmedBy = new Set<string>();
   #position: string | null = null;
+  #cookie: string | undefined;
 
   constructor(private readonly api: HttpApi, private readonly ledger: Ledger, private readonly workload: Workload) {}
 
@@ -44,7 +45,7 @@ export class Client {
   async write<T>({ request, headers: sent, body, fact }: Write<T>): Promise<T> {
     const [method = "", path = ""] = request.split(" ");
     const label = this.ledger.createLabel();
-    const { headers, text } = await this.api.send(method, path, body(label), sent).catch((error) => {
+    const { headers, text } = await this.#send(method, path, body(label), sent).catch((error) => {
       this.ledger.recordFailure(label, this.#classify(error));
       throw new NotConfirmedError(request);
     });
@@ -58,12 +59,26 @@ export class Client {
   /** Reads something that this client has created, usually from another node. */
   async readBack(path: string, expected = ""): Promise<void> {
     const headers: Record<string, string> = this.#position === null ? {} : { "marmot-position": this.#position };
-    await this.api.send("GET", path, undefined, headers).then(({ text }) => {
+    await this.#send("GET", path, undefined, headers).then(({ text }) => {
       if (!text.includes(expected)) this.staleReads++;
     }, (error) => {
       if (error instanceof HttpError && error.response.status === 404) this.staleReads++;
       else this.#classify(error);
     });
+  }
+
+  async #send(...[method, path, body, headers]: Parameters<HttpApi["send"]>): Promise<HttpResponse> {
+    const cookie: Record<string, string> = this.#cookie === undefined ? {} : { cookie: this.#cookie };
+    const response = await this.api.send(method, path, body, { ...cookie, ...headers }).catch((error) => {
+      if (error instanceof HttpError) this.#keepCookie(error.response);
+      throw error;
+    });
+    this.#keepCookie(response);
+    return response;
+  }
+
+  #keepCookie({ headers }: HttpResponse): void {
+    this.#cookie = headers.get("set-cookie")?.match(/marmot_node=\w+/)?.[0] ?? this.#cookie;
   }
 
   /** @throws the error itself if the request got no response */
@@ -99,6 +114,11 @@ export class Clients implements AsyncDisposable {
     return this.#clients.flatMap(({ surprises }) => surprises);
   }
 
+  /** Returns whether the node has confirmed a write since the last call of `write` began. */
+  hasConfirmed(node: string): boolean {
+    return this.#clients.some(({ confirmedBy }) => confirmedBy.has(node));
+  }
+
   /** Keeps the clients working until `task` ends. */
   async during<T>(task: () => Promise<T>): Promise<T> {
     this.#demands++;
@@ -113,10 +133,9 @@ export class Clients implements AsyncDisposable {
   write(count: number, nodes: readonly string[] = []): Promise<void> {
     const target = this.ledger.confirmed + count;
     for (const { confirmedBy } of this.#clients) confirmedBy.clear();
-    const hasConfirmed = (node: string) => this.#clients.some(({ confirmedBy }) => confirmedBy.has(node));
     const isDone = () => {
       if (this.#failure !== undefined) throw this.#failure.error;
-      return Promise.resolve(this.ledger.confirmed >= target && nodes.every(hasConfirmed));
+      return Promise.resolve(this.ledger.confirmed >= target && nodes.every((node) => this.hasConfirmed(node)));
     };
     const description = `${target} writes are confirmed, with new ones on [${nodes.join(", ")}]`;
     return this.during(() => waitUntil(description, isDone, { timeoutMs: PROGRESS_TIMEOUT_MS }));

@@ -14,6 +14,7 @@ import { type Program, type ProgramOptions, runProgram, startProgram } from "../
 import { marmotCommand } from "../runtime.ts";
 import { type TempFolder, tempFolder } from "../tmp.ts";
 import { Link } from "../torture/link.ts";
+import type { Scenario } from "./scenario.ts";
 
 export const NODES = ["a", "b", "c"] as const;
 export type NodeName = typeof NODES[number];
@@ -36,7 +37,7 @@ export class Deployment implements AsyncDisposable {
   /** Each node's connection to an external broker. */
   private readonly links = { a: new Link("a to broker"), b: new Link("b to broker"), c: new Link("c to broker") };
   /** Returns the path of a node's main database. An application may replace it before any node starts. */
-  database = (node: NodeName): string => this.folder.file(this.isServed ? `data-${node}/app.db` : `${node}.db`);
+  database = (node: NodeName): string => this.folder.file(this.hasMachines ? `data-${node}/app.db` : `${node}.db`);
   readonly #cluster: Cluster;
   readonly #owned: AsyncDisposable[] = [];
 
@@ -44,19 +45,23 @@ export class Deployment implements AsyncDisposable {
     readonly folder: TempFolder,
     private readonly broker?: NatsServer,
     private readonly machines?: Machines,
+    readonly isServed = false,
   ) {
     this.#cluster = new Cluster([], broker, folder);
     for (const node of NODES) mkdirSync(dirname(this.database(node)), { recursive: true });
   }
 
-  /** @param isServed see `Scenario` */
-  static async create(isServed = false): Promise<Deployment> {
-    if (!isServed) return new Deployment(await tempFolder(), await startNatsServer());
+  static async create({ isServed, isSidecar }: Scenario): Promise<Deployment> {
+    if (!isServed && !isSidecar) return new Deployment(await tempFolder(), await startNatsServer());
     assert.ok(await Machines.isSupported(), "Cannot create network namespaces. Run this scenario as root.");
-    return new Deployment(await tempFolder(), undefined, await Machines.start(NODES.length));
+    return new Deployment(await tempFolder(), undefined, await Machines.start(NODES.length), isServed);
   }
 
-  get isServed(): boolean {
+  get isSidecar(): boolean {
+    return this.hasMachines && !this.isServed;
+  }
+
+  get hasMachines(): boolean {
     return this.machines !== undefined;
   }
 
@@ -66,13 +71,13 @@ export class Deployment implements AsyncDisposable {
 
   /** Keeps the node's messages from the other nodes. A machine simply loses its packets, in both directions. */
   async disconnect(node: NodeName, how: "stall" | "refuse" | "cut"): Promise<void> {
-    if (this.isServed) await this.machine(node)!.disconnect();
+    if (this.hasMachines) await this.machine(node)!.disconnect();
     else if (how === "stall") this.links[node].stall("forward");
     else this.links[node][how]();
   }
 
   async reconnect(node: NodeName): Promise<void> {
-    if (this.isServed) await this.machine(node)!.reconnect();
+    if (this.hasMachines) await this.machine(node)!.reconnect();
     else this.links[node].clearFaults();
   }
 
@@ -156,7 +161,7 @@ export class Deployment implements AsyncDisposable {
   async marmot(node: NodeName, ...args: string[]): Promise<void> {
     let result = await this.#run(node, args);
     // The brokers move their leaders after one has started, and a command then asks to be repeated.
-    if (this.isServed && result.code === EXIT.broker) result = await this.#run(node, args);
+    if (this.hasMachines && result.code === EXIT.broker) result = await this.#run(node, args);
     const { code, stdout, stderr } = result;
     assert.equal(code, 0, `marmot ${args.join(" ")} failed on node ${node}:\n${stdout}${stderr}`);
   }

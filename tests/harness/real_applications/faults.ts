@@ -11,27 +11,39 @@ import { type InstallSite, SiteServers } from "./site.ts";
 const WRITES_PER_PHASE = 85;
 /** Longer than the delay of a status file, and shorter than the silence after which the lease is revoked. */
 const STALL_MS = 1_000;
+/** Long enough for each guide's balancer to notice the fault. */
+const MIN_FAULT_MS = 20_000;
 const MAX_LOGGED_ERRORS = 5;
 
-/** Kills the holder of the write lease and restarts it, and then cuts off the holder and reconnects it. */
-export async function runWithProxy(context: ScenarioContext, install: InstallSite): Promise<Observation> {
-  const { deployment, log } = context;
+/** Kills a node that takes writes and restarts it, and then cuts off such a node and reconnects it. */
+export async function runWithFaults(context: ScenarioContext, install: InstallSite): Promise<Observation> {
+  const { deployment, ledger, log } = context;
   const servers = await SiteServers.start(context, install);
   const { site } = servers;
   await using clients = await startClients(context, servers);
-  const serving = site.isExclusive ? [] : NODES;
+  // The sidecar's balancer does not move clients back to a node that returns.
+  const serving = site.isExclusive || deployment.isSidecar ? [] : NODES;
+  let writesBeforeFaults: number | undefined;
 
   const survive = async (fallback: NodeName, fault: Fault) => {
     await clients.write(WRITES_PER_PHASE, serving);
-    const choose = async () => await servers.findActive() ?? findForwardingHolder(deployment) ?? fallback;
+    writesBeforeFaults ??= ledger.confirmed;
+    const choose = async () => {
+      if (!deployment.isSidecar) return await servers.findActive() ?? findForwardingHolder(deployment) ?? fallback;
+      // The balancer may have moved all clients away from a node.
+      await clients.write(1);
+      return [fallback, ...NODES].find((node) => clients.hasConfirmed(node))!;
+    };
     const victim = await clients.during(() => stallWhileHolding(deployment, choose));
     const rewinds = fault.restarts ? 0 : countRewinds(deployment, victim);
-    log(`${fault.description} node ${victim}, which holds the lease and has unconfirmed writes`);
+    log(`${fault.description} node ${victim}, which has unpublished writes`);
     await fault.begin(victim);
-    await clients.write(WRITES_PER_PHASE, serving.filter((node) => node !== victim));
+    const survivors = serving.filter((node) => node !== victim);
+    await settleAll([clients.write(WRITES_PER_PHASE, survivors), clients.during(() => sleep(MIN_FAULT_MS))]);
     await servers.findActive(NODES.filter((node) => node !== victim));
     log(`node ${victim} returns`);
     await settleAll([fault.end(victim), clients.write(WRITES_PER_PHASE)]);
+    if (deployment.isSidecar) return;
     const hasRewound = () => countRewinds(deployment, victim) > rewinds && !deployment.status(victim)?.lease?.rewinding;
     await waitUntil(`node ${victim} has rewound`, () => Promise.resolve(hasRewound()));
   };
@@ -59,16 +71,10 @@ export async function runWithProxy(context: ScenarioContext, install: InstallSit
   }
   // The nodes that returned must accept writes again.
   await clients.write(1, serving);
-  return await finish(context, servers, clients);
-}
-
-/** Sends the same clients straight to the applications, and cuts off one node for a while. */
-export async function runWithoutProxy(context: ScenarioContext, install: InstallSite): Promise<Observation> {
-  const servers = await SiteServers.start(context, install, { proxy: false });
-  await using clients = await startClients(context, servers);
-  await clients.write(WRITES_PER_PHASE, NODES);
-  await context.deployment.outage("b", () => clients.write(WRITES_PER_PHASE, NODES));
-  return await finish(context, servers, clients);
+  const observation = await finish(context, servers, clients);
+  const early = ledger.findLost(observation.facts, writesBeforeFaults).length;
+  const anomalies = { ...observation.anomalies, [`lost of the ${writesBeforeFaults} writes before any fault`]: early };
+  return { ...observation, anomalies };
 }
 
 interface Fault {
@@ -89,19 +95,19 @@ async function startClients({ deployment, ledger, log }: ScenarioContext, server
 
 /**
  * Stops the node's messages to the broker at a moment at which it holds the lease or waits for it. It then commits writes
- * that it can neither publish nor confirm, which is the worst moment for a fault.
+ * that it can neither publish nor confirm, which is the worst moment for a fault. A sidecar needs no lease for that.
  */
 async function stallWhileHolding(deployment: Deployment, choose: () => Promise<NodeName>): Promise<NodeName> {
   let victim!: NodeName;
   await waitUntil("the chosen node holds the lease and has unpublished writes", async () => {
     // The clients need a moment to reach the holder again.
-    if (deployment.isServed) await sleep(STALL_MS);
+    if (deployment.hasMachines) await sleep(STALL_MS);
     victim = await choose();
     const witness = victim === "c" ? "a" : "c";
     await deployment.disconnect(victim, "stall");
     await sleep(STALL_MS);
     const isHolder = deployment.status(witness)?.lease?.holder === deployment.status(victim)?.id;
-    if (isHolder && await deployment.hasPending(victim)) return true;
+    if ((isHolder || deployment.isSidecar) && await deployment.hasPending(victim)) return true;
     await deployment.reconnect(victim);
     return false;
   });

@@ -5,7 +5,7 @@ import { blocksOf, readDocument } from "../documents.ts";
 import { freePort } from "../nats.ts";
 import type { Client } from "./clients.ts";
 import { type Deployment, type NodeName, NODES, onEveryNode } from "./deployment.ts";
-import { runWithProxy } from "./faults.ts";
+import { runWithFaults } from "./faults.ts";
 import { HttpApi } from "./http_api.ts";
 import { ensureGhost } from "./install.ts";
 import type { Fact } from "./ledger.ts";
@@ -35,7 +35,7 @@ export const GHOST_SCENARIO: Scenario = {
   application: "Ghost",
   setup: "`--exclusive` and proxy",
   supported: true,
-  run: (context) => runWithProxy(context, installGhost),
+  run: (context) => runWithFaults(context, installGhost),
 };
 
 interface StoredPost {

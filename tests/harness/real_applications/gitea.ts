@@ -6,7 +6,7 @@ import { runInstalled } from "../applications.ts";
 import { freePort } from "../nats.ts";
 import type { Client } from "./clients.ts";
 import { type Deployment, type Launch, type NodeName, NODES, onEveryNode } from "./deployment.ts";
-import { runWithoutProxy, runWithProxy } from "./faults.ts";
+import { runWithFaults } from "./faults.ts";
 import { HttpApi } from "./http_api.ts";
 import { applicationFile, ensureGitea } from "./install.ts";
 import type { Fact } from "./ledger.ts";
@@ -27,22 +27,23 @@ export const GITEA_SCENARIOS: readonly Scenario[] = [
     setup: "Site",
     supported: true,
     isServed: true,
-    run: (context) => runWithProxy(context, installGitea),
+    run: (context) => runWithFaults(context, installGitea),
   },
   {
     name: "gitea",
     application: "Gitea",
     setup: "Proxy",
     supported: true,
-    run: (context) => runWithProxy(context, installGitea),
+    run: (context) => runWithFaults(context, installGitea),
   },
   {
     name: "gitea-no-proxy",
     application: "Gitea",
     setup: "Sidecar",
     supported: false,
+    isSidecar: true,
     warnings: { contended_unique: ["issue"], lost_records: ["issue"] },
-    run: (context) => runWithoutProxy(context, installWithoutProxy),
+    run: (context) => runWithFaults(context, installWithoutProxy),
   },
 ];
 
@@ -50,6 +51,8 @@ async function installGitea({ deployment, log }: ScenarioContext, publicPort: nu
   // The cache may be in a home directory that only its owner can read.
   await copyFile(await ensureGitea(log), deployment.folder.file("gitea"));
   for (const node of NODES) await configure(deployment, node, publicPort);
+  const store = deployment.folder.file("store");
+  await mkdir(store);
   await transferOwnership(deployment);
   const token = await createAccount(deployment);
   const connect = (port: number) => new HttpApi(port, "/api/v1", { authorization: `token ${token}` });
@@ -62,6 +65,7 @@ async function installGitea({ deployment, log }: ScenarioContext, publicPort: nu
   return {
     readyPath: "/version",
     server,
+    serveArguments: () => ["--store", store, ...deployment.isServed ? ["--proxy-write", "auto"] : []],
     connect,
     act: discussIssue,
     // Gitea's connections share one cache, and a write occasionally fails despite the busy timeout.

@@ -4,7 +4,7 @@ import { ensurePython } from "../../../scripts/applications.ts";
 import { runInstalled } from "../applications.ts";
 import { waitUntil } from "../cluster.ts";
 import { type NodeName, NODES, onEveryNode } from "./deployment.ts";
-import { runWithProxy } from "./faults.ts";
+import { runWithFaults } from "./faults.ts";
 import { HttpApi } from "./http_api.ts";
 import { applicationFile } from "./install.ts";
 import type { Observation, Scenario, ScenarioContext } from "./scenario.ts";
@@ -15,7 +15,7 @@ export const HUEY_SCENARIO: Scenario = {
   application: "huey",
   setup: "Proxy; consumer under a named lock",
   supported: true,
-  run: (context) => runWithProxy(context, installHuey),
+  run: (context) => runWithFaults(context, installHuey),
 };
 
 export const SERVED_HUEY_SCENARIO: Scenario = {

@@ -43,10 +43,12 @@ export class Ledger {
     if (reason === "rejected") this.#rejected.add(label);
   }
 
-  /** Returns one missing fact for each write that at least one node does not show. */
-  findLost(nodes: readonly (readonly Fact[])[]): Fact[] {
+  /** Returns one missing fact for each of the first `count` writes that at least one node does not show. */
+  findLost(nodes: readonly (readonly Fact[])[], count = this.confirmed): Fact[] {
     const views = nodes.map((facts) => new Set(facts));
-    return this.#writes.flatMap((facts) => facts.find((fact) => views.some((view) => !view.has(fact))) ?? []);
+    return this.#writes.slice(0, count).flatMap((facts) =>
+      facts.find((fact) => views.some((view) => !view.has(fact))) ?? []
+    );
   }
 
   /** Returns the labels of the rejected writes that a node shows nevertheless. */

@@ -3,7 +3,7 @@ import { mkdir, rename } from "node:fs/promises";
 import { join } from "node:path";
 import { runInstalled } from "../applications.ts";
 import { onEveryNode } from "./deployment.ts";
-import { runWithProxy } from "./faults.ts";
+import { runWithFaults } from "./faults.ts";
 import { HttpApi } from "./http_api.ts";
 import { applicationFile, ensureMediaWiki } from "./install.ts";
 import type { Fact } from "./ledger.ts";
@@ -22,7 +22,7 @@ export const MEDIAWIKI_SCENARIO: Scenario = {
   setup: "`serve`, with searches",
   supported: true,
   isServed: true,
-  run: (context) => runWithProxy(context, installMediaWiki),
+  run: (context) => runWithFaults(context, installMediaWiki),
 };
 
 async function installMediaWiki({ deployment, log }: ScenarioContext, publicPort: number): Promise<Site> {

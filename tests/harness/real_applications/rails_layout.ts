@@ -4,7 +4,7 @@ import { join } from "node:path";
 import { runInstalled } from "../applications.ts";
 import { waitUntil } from "../cluster.ts";
 import { type NodeName, onEveryNode } from "./deployment.ts";
-import { runWithProxy } from "./faults.ts";
+import { runWithFaults } from "./faults.ts";
 import { HttpApi } from "./http_api.ts";
 import { applicationFile } from "./install.ts";
 import type { Scenario, ScenarioContext } from "./scenario.ts";
@@ -17,7 +17,7 @@ export const RAILS_LAYOUT_SCENARIO: Scenario = {
   setup: "`serve`, with four databases, uploads and a worker",
   supported: true,
   isServed: true,
-  run: (context) => runWithProxy(context, installSite),
+  run: (context) => runWithFaults(context, installSite),
 };
 
 async function installSite({ deployment }: ScenarioContext): Promise<Site> {

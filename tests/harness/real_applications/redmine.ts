@@ -4,7 +4,7 @@ import { join } from "node:path";
 import { blocksOf, readDocument } from "../documents.ts";
 import type { Client } from "./clients.ts";
 import { type NodeName, onEveryNode } from "./deployment.ts";
-import { runWithProxy } from "./faults.ts";
+import { runWithFaults } from "./faults.ts";
 import { HttpApi } from "./http_api.ts";
 import { applicationFile, ensureRedmine } from "./install.ts";
 import type { Fact } from "./ledger.ts";
@@ -24,7 +24,7 @@ export const REDMINE_SCENARIO: Scenario = {
   setup: "`serve`, with uploads",
   isServed: true,
   supported: true,
-  run: (context) => runWithProxy(context, installRedmine),
+  run: (context) => runWithFaults(context, installRedmine),
 };
 
 interface Project {

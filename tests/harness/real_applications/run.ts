@@ -16,7 +16,7 @@ export async function runScenario(
   log: (line: string) => void,
   logFile: string,
 ): Promise<ScenarioResult> {
-  await using deployment = await Deployment.create(scenario.isServed);
+  await using deployment = await Deployment.create(scenario);
   try {
     return await measure(scenario, { deployment, ledger: new Ledger(), log });
   } finally {

@@ -32,6 +32,8 @@ export interface Scenario {
   readonly supported: boolean;
   /** Runs `marmot serve` on three machines that join by invitation and have their own brokers. This requires root. */
   readonly isServed?: boolean;
+  /** Runs `marmot run` without the proxy on such machines, as the sidecar's production guide does. */
+  readonly isSidecar?: boolean;
   /** The tables that `marmot doctor` must report at the end, on every node. */
   readonly warnings?: Readonly<Partial<Record<FindingKind, readonly string[]>>>;
   run(context: ScenarioContext): Promise<Observation>;

@@ -1,8 +1,9 @@
 /** Defines what a scenario needs to know about a web application, and runs that application on the three nodes. */
+import { writeFile } from "node:fs/promises";
 import { waitUntil } from "../cluster.ts";
 import { freePort } from "../nats.ts";
 import { type Program, startProgram } from "../process.ts";
-import { startBalancer } from "./balancer.ts";
+import { HEALTH_TOKEN, startBalancer } from "./balancer.ts";
 import type { Client, Workload } from "./clients.ts";
 import { type Launch, type NodeName, NODES, onEveryNode } from "./deployment.ts";
 import { type HttpApi, waitUntilServing } from "./http_api.ts";
@@ -15,7 +16,7 @@ export interface Site extends Workload {
   /** A path that returns 200 once the application has started. */
   readonly readyPath: string;
   server(node: NodeName, port: number): Launch;
-  /** Further databases and options for `marmot serve`. */
+  /** Further databases and options for a node with its own machine. */
   serveArguments?(node: NodeName): readonly string[];
   /** A process that every node starts under a named lock, with `--with-lease` if the site is served. */
   worker?(node: NodeName): Launch;
@@ -56,23 +57,23 @@ export class SiteServers {
     readonly balanced: HttpApi,
   ) {}
 
-  static async start(context: ScenarioContext, install: InstallSite, { proxy = true } = {}): Promise<SiteServers> {
+  static async start(context: ScenarioContext, install: InstallSite): Promise<SiteServers> {
     const { deployment } = context;
     const port = await freePort();
     const site = await install(context, port);
-    if (deployment.isServed) await deployment.marmot("a", "doctor", "--fix", "--wal");
+    if (deployment.hasMachines) await deployment.marmot("a", "doctor", "--fix", "--wal");
     else {
       await deployment.createNodes();
       await deployment.node("a").stop();
     }
     const ports = await onEveryNode(async () => {
       const application = await freePort();
-      return { application, front: proxy ? await freePort() : application };
+      return { application, front: deployment.isSidecar ? application : await freePort() };
     });
     const servers = new SiteServers(context, site, ports, site.connect(port));
     const targets = { a: ports.a.front, b: ports.b.front, c: ports.c.front };
-    const balancer = await startBalancer(context, { port, targets, hasHealthRoute: proxy });
-    if (deployment.isServed) {
+    const balancer = await startBalancer(context, { port, targets });
+    if (deployment.hasMachines) {
       for (const node of NODES) await servers.startNode(node);
       await deployment.node("a").marmot!.waitFor("cluster formed");
     } else await onEveryNode((node) => servers.startNode(node));
@@ -91,9 +92,9 @@ export class SiteServers {
     const { site, context: { deployment } } = this;
     const { application, front } = this.ports[node];
     const proxy = ["--proxy", `127.0.0.1:${front}`, "--proxy-target", `http://127.0.0.1:${application}`];
-    const flags = front === application ? [] : [...proxy, "--proxy-trust", "127.0.0.1"];
+    const flags = deployment.isSidecar ? await this.#configureSidecar(node) : [...proxy, "--proxy-trust", "127.0.0.1"];
     if (site.isExclusive) flags.push("--exclusive");
-    if (deployment.isServed) flags.unshift(...site.serveArguments?.(node) ?? []);
+    if (deployment.hasMachines) flags.unshift(...site.serveArguments?.(node) ?? []);
     const marmot = await deployment.runApplication(node, flags, site.server(node, application));
     if (site.isExclusive) await marmot.waitFor("standing by");
     else await waitUntilServing(marmot, this.apis[node], site.readyPath);
@@ -101,9 +102,19 @@ export class SiteServers {
     if (site.worker) this.#workers.set(node, await deployment.lock(node, lock, site.worker(node)));
   }
 
+  /** Writes the token and returns the options of docs/plain/production.md. */
+  async #configureSidecar(node: NodeName): Promise<string[]> {
+    const token = this.context.deployment.folder.file(`token-${node}`);
+    await writeFile(token, HEALTH_TOKEN, { mode: 0o600 });
+    return ["--restart", "--wal", "--http", "0.0.0.0:9180", "--http-token-file", token];
+  }
+
   /** Sends SIGKILL to the node's Marmot processes, which takes their applications with them. */
   async killNode(node: NodeName): Promise<void> {
-    await Promise.all([this.context.deployment.node(node).kill(), this.#workers.get(node)?.kill()]);
+    const { deployment } = this.context;
+    // A sidecar's application would outlive it, so a machine loses all its processes.
+    const machine = deployment.machine(node);
+    await Promise.all([deployment.node(node).kill(), this.#workers.get(node)?.kill(), machine?.killProcesses()]);
     this.#workers.delete(node);
   }
 

@@ -5,7 +5,7 @@ import { runInstalled } from "../applications.ts";
 import { freePort } from "../nats.ts";
 import type { Client } from "./clients.ts";
 import { type NodeName, onEveryNode } from "./deployment.ts";
-import { runWithProxy } from "./faults.ts";
+import { runWithFaults } from "./faults.ts";
 import { HttpApi } from "./http_api.ts";
 import { applicationFile, ensureWordPress, type PhpInstallation } from "./install.ts";
 import type { Fact } from "./ledger.ts";
@@ -22,7 +22,7 @@ export const WORDPRESS_SCENARIO: Scenario = {
   setup: "`serve`, with uploads",
   isServed: true,
   supported: true,
-  run: (context) => runWithProxy(context, installWordPress),
+  run: (context) => runWithFaults(context, installWordPress),
 };
 
 interface Post {
