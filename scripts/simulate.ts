@@ -231,7 +231,7 @@ async function runMany(
     done++;
     counters.merge(one.counters);
     if (digests) print(`${one.seed} ${one.digest}`);
-    if (one.isLimit && limitSeeds.length < Math.floor(seeds * MAX_LIMIT_SHARE)) {
+    if (one.isLimit && limitSeeds.length < Math.ceil(seeds * MAX_LIMIT_SHARE)) {
       limitSeeds.push(one.seed);
       print(`seed ${one.seed} meets a reported limit: ${one.failure!.split("\n")[0]}`);
     } else if (one.failure !== undefined) {

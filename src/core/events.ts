@@ -184,6 +184,13 @@ export const EVENTS = {
       "failure has cut off the record of sent changes; kept a copy and taking the cluster's rows. " +
       "Unpublished writes from before Marmot's start are only in that copy",
   },
+  conflictsUnchecked: {
+    code: "conflicts_unchecked",
+    name: "conflicts of published changes are unknown",
+    level: "warn",
+    message: "the resync skips changes that this node has published but not read back. If they replaced another " +
+      "node's concurrent writes, `marmot conflicts` may not list those; check this node's last edits of these tables",
+  },
   lostChangesRepublished: {
     code: "lost_changes_republished",
     name: "changes that the broker had lost were published again",

@@ -7,6 +7,7 @@ import { join } from "node:path";
 import type { VersionVector } from "../cluster/version_vector.ts";
 import type { ChangeStream } from "../core/change_stream_interface.ts";
 import type { Database } from "../core/database_interface.ts";
+import type { Problems } from "../core/problems.ts";
 import { LocalEntries } from "../replication/apply/acknowledgements.ts";
 import type { ApplyTransaction } from "../replication/apply/transaction.ts";
 import type { Engine } from "../replication/engine.ts";
@@ -82,7 +83,7 @@ export class PublishedEntries {
   gapEnds = new Map<string, string | undefined>();
   private previousLogs: Engine["sentLogs"] = [];
 
-  constructor(private readonly folder: string) {}
+  constructor(private readonly folder: string, private readonly problems: Problems) {}
 
   /**
    * Call it before a session publishes.
@@ -134,16 +135,19 @@ export class PublishedEntries {
     return { node, sequences, ends: this.endsAtOpen, gapEnds: [...this.gapEnds], isOlderCopy: this.isOlderCopy };
   }
 
-  /** Deletes the entries of the accepted batches that the sent logs list. */
+  /** Deletes the entries of the accepted batches that the sent logs list, and reports their unchecked conflicts. */
   acknowledge({ sentLogs, mapping }: Engine, accepted: OwnAccepted, work: ApplyTransaction): void {
+    const tables = new Set<string>();
     for (const [shard, sentLog] of sentLogs.entries()) {
       for (const { frame } of readBatches(sentLog, accepted[shard])) {
         for (const [log, { seqs }] of new LocalEntries(mapping, frame).logs) {
           work.sums.skip(mapping, log, seqs);
           work.discardEntries(log, seqs);
+          tables.add(log.shape.table);
         }
       }
     }
+    if (tables.size > 0) this.problems.recordEvent("conflictsUnchecked", { tables: [...tables].join(", ") });
   }
 
   /** Returns the newest entry of each log that may be in an accepted message of which this node has no record. */

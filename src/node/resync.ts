@@ -90,7 +90,7 @@ export class Resync {
   readonly needed: Notifier = new Notifier();
 
   constructor(private readonly options: ResyncOptions) {
-    this.published = new PublishedEntries(options.place.folder);
+    this.published = new PublishedEntries(options.place.folder, options.problems);
     const message = "resync required but not yet possible; will retry";
     this.blocked = options.problems.condition({ subject: "node", message, level: "warn", warnsOnly: true });
   }

@@ -466,3 +466,31 @@ test("an old file that reuses the ID of an orphan's parent reports it", async ()
   const [reused] = server.column("SELECT id FROM item WHERE code = 'f'");
   assert.deepEqual(reports.map(({ table, values }) => [table, values]), [["note", String(reused)]]);
 });
+
+for (const isPublished of [true, false]) {
+  const outcome = isPublished ? "reports a change that it has not read back" : "logs the conflict of an unsent change";
+  test(`a node that resyncs ${outcome}`, async () => {
+    await using pair = await startPair();
+    const { server, device, device: { world }, write } = pair;
+    write(device, "UPDATE item SET title = 'read back'");
+    await pair.assertRightAfterReturn();
+    // Without its subscription, the device publishes but receives nothing.
+    if (isPublished) device.alive!.link!["subscriptions"].forEach((subscription) => subscription.cutOff());
+    else device.disconnect();
+    write(server, "UPDATE item SET title = 'server' WHERE code = 'a'");
+    await world.run(SETTLE_MS);
+    write(device, "UPDATE item SET title = 'device' WHERE code = 'a'");
+    await world.run(SETTLE_MS);
+    device.disconnect();
+    world.stream.purge(Infinity);
+
+    assert.deepEqual(await pair.listLosersAfterReturn("title"), isPublished ? [] : ["server"]);
+    assert.deepEqual(server.column("SELECT title FROM item WHERE code = 'a'"), ["device"]);
+    const { reports } = world.ledger;
+    assert.ok(reports.some(({ code }) => code === "resync_completed"));
+    const unchecked = reports.filter(({ code }) => code === "conflicts_unchecked");
+    assert.deepEqual(unchecked.map(({ tables }) => tables), isPublished ? ["item"] : []);
+    assert.equal(isReportedLimit("lost silently: title = server of item a, from n1", reports), isPublished);
+    assert.ok(!isReportedLimit("lost silently: text = server of post a, from n1", reports));
+  });
+}

@@ -85,11 +85,6 @@ export class BrokerDisk {
     broker.up = false;
     await cluster.run(cluster.has("lossy") ? DOWNTIME_MS : 1_000);
     for (const { heldPublishes } of nodes) heldPublishes.length = 0;
-    // A node that resyncs instead of reading its own message logs none of that message's conflicts. See limits.md.
-    if (!hasServer && cluster.has("conflict") && nodes.some((node) => cluster.ledger.hasUnreadMessage(node))) {
-      [broker.up, this.holdsMigrations] = [true, false];
-      return cluster.tell("the", "broker restarts with its current disk");
-    }
     cluster.tell("the", "broker gets back its saved disk");
     cluster.counters.add("brokers restored");
     restore();

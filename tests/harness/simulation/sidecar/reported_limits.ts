@@ -1,4 +1,4 @@
-/** Recognizes the limits of docs/reference/edge-cases.md. A difference counts as one only if a node has reported it. */
+/** Recognizes the limits in limits.md and edge-cases.md. A difference counts as one only if a node has reported it. */
 import type { LogFields } from "../../../../src/core/runtime_interface.ts";
 
 /** The fields of an event, and whether its node was running on a restored file. */
@@ -18,6 +18,9 @@ function isReported(difference: string, reports: readonly Report[]): boolean {
 
   const [, table, lastColumn] = /^wrong schema: \w+ has (\w+)\(.*,(\w+)\)$/.exec(difference) ?? [];
   if (table) return has("column_values_uncertain", `${table}.${lastColumn}`);
+
+  const [, overwritten] = /^lost silently: \w+ = \S+ of (\w+)/.exec(difference) ?? [];
+  if (overwritten && has("conflicts_unchecked", overwritten)) return true;
 
   const [, child] = /^lost silently: post = \S+ of (\w+)/.exec(difference) ?? [];
   if (child) return has("orphans_adopted", child);
