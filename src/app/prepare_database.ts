@@ -16,6 +16,7 @@ import { isAlone } from "../state/alone_marker.ts";
 import {
   formatNodeName,
   isRunning,
+  LOCK_TIMEOUT_MS,
   type NodeLock,
   type NodePlace,
   removeDatabase,
@@ -29,7 +30,6 @@ import { rejectionError } from "../state/start_messages.ts";
 import { type BrokerProvider, createBrokerProvider } from "./broker_provider.ts";
 import { downloadMemberDatabase } from "./join_by_invitation.ts";
 
-const LOCK_TIMEOUT_MS = 500;
 const DOWNLOAD_WAIT_MESSAGE = "waiting for a broker to download the database from";
 
 interface PreparationContext {

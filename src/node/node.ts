@@ -11,8 +11,8 @@ import type { Database } from "../core/database_interface.ts";
 import { BrokerUnreachableError, ClusterNotFormedError, errorMessage, EXIT, MarmotError } from "../core/errors.ts";
 import type { EventCode } from "../core/events.ts";
 import {
-  createDataDirectory,
   findDatabase,
+  lockForStart,
   type NodeLock,
   type NodePlace,
   openForReplication,
@@ -20,7 +20,6 @@ import {
   requireSqlite,
   shareWithGroup,
   toDatabaseError,
-  tryLockNode,
 } from "../state/data_directory.ts";
 import { BackgroundTasks, type TaskSettings } from "./background_tasks.ts";
 import { BrokerSession } from "./broker_session.ts";
@@ -64,8 +63,6 @@ import type { LeaseHost } from "../replication/lease/site_link.ts";
 
 /** The delay before retrying an unreachable broker or an unusable database. */
 const RETRY_DELAY_MS = 1_000;
-/** `marmot status` briefly holds the data directory's lock. Wait, so as not to mistake it for a running node. */
-const LOCK_TIMEOUT_MS = 500;
 
 export interface StartupOptions extends NodeOptions, Pick<TaskSettings, "createBackup"> {
   /** Replaces `connect` where the start cannot continue without a broker, and may therefore wait for one. */
@@ -95,14 +92,7 @@ export async function startNode(nodeOptions: StartupOptions, host?: NodeHost): P
   const place = findDatabase(nodeOptions.dbPath, nodeOptions.create ?? DEFAULTS.create);
   if (place.created) giveToDirectoryOwner(place.dbPath, nodeOptions.runtime.log);
   requireSqlite(place);
-  createDataDirectory(place);
-  const lock = tryLockNode(place, LOCK_TIMEOUT_MS);
-  if (lock === undefined) {
-    throw new MarmotError(
-      `Cannot start on ${place.dbPath}: another Marmot process is using this database. Stop that process first.`,
-      EXIT.conflict,
-    );
-  }
+  const lock = lockForStart(place, `${place.dbPath}: another Marmot process is using this database`);
   const running = new RunningNode(nodeOptions, place, lock, host);
   try {
     using _starting = markStarting(place.folder, nodeOptions.runtime.log);

@@ -18,9 +18,7 @@ import {
   readAppliedSchema,
   SCHEMA_KEY,
   SCHEMA_MODE_KEY,
-  SCHEMA_SETTING_KEY,
   type SchemaMode,
-  type SchemaSetting,
 } from "./cluster_schema.ts";
 import { buildProposal, listSchemaDifferences, type LocalSchema } from "./reconcile.ts";
 import { followUncapturedRenames } from "../sqlite/ddl/uncaptured_renames.ts";
@@ -64,10 +62,6 @@ export interface ClusterSchema {
 
 export async function readClusterSchema(registry: KeyValueRegistry): Promise<ClusterSchema> {
   return { mode: await SCHEMA_MODE_KEY.get(registry), agreed: await SCHEMA_KEY.get(registry) };
-}
-
-export async function setSchemaMode(registry: KeyValueRegistry, setting: SchemaSetting): Promise<void> {
-  await SCHEMA_SETTING_KEY.set(registry, setting);
 }
 
 /**

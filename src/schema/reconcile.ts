@@ -8,7 +8,7 @@ import {
   type MigrationHistoryChange,
 } from "../sqlite/ddl/migration_tables.ts";
 import { mergeSchemas, type SchemaState } from "../sqlite/ddl/three_way_merge.ts";
-import { findTableOrigins, type StableIds, unifyStableIds } from "../sqlite/ddl/stable_ids.ts";
+import { findTableOrigins, unifyStableIds } from "../sqlite/ddl/stable_ids.ts";
 import { diffObjects, normalizeObjects, objectKey, type SchemaObject } from "../sqlite/ddl/schema_objects.ts";
 import { type MigrationPlan, planMigration } from "../sqlite/ddl/migration_planner.ts";
 import { fold } from "../sqlite/driver/quote.ts";
@@ -23,11 +23,8 @@ export interface LocalSchema extends SchemaState {
   readonly userVersion: number;
 }
 
-/** A migration plan, and the state to store with it. */
-export interface SchemaUpdate extends MigrationPlan {
-  /** The objects after the migration. */
-  readonly objects: readonly SchemaObject[];
-  readonly names: StableIds;
+/** A migration plan, and the state after the migration, which is stored with it. */
+export interface SchemaUpdate extends MigrationPlan, SchemaState {
   readonly ledgers: readonly MigrationHistoryChange[];
   readonly userVersion: number;
 }

@@ -4,6 +4,7 @@ import { sha256Hex } from "../core/sha256.ts";
 import type { Store } from "../core/store_interface.ts";
 import type { TableState } from "../sqlite/copy/table_states.ts";
 import { CHANGED_PATHS_TABLE } from "../core/table_filter.ts";
+import { encodeJson } from "../wire/bytes.ts";
 
 /** Increment this when older versions can no longer restore new snapshots. */
 const FORMAT_VERSION = 1;
@@ -196,10 +197,6 @@ export function damagedSnapshotError(store: Store, id: string, reason: string): 
 
 function manifestName(id: string): string {
   return `${MANIFESTS_DIRECTORY}/${id}${SUFFIX}`;
-}
-
-function encodeJson(value: unknown): Uint8Array {
-  return new TextEncoder().encode(JSON.stringify(value));
 }
 
 /** Parses JSON. Returns undefined if the data is invalid. */

@@ -42,6 +42,8 @@ import { type DatabasePaths, requireVisible, resolveDatabasePaths } from "./data
 import { hasInternalTables } from "../sqlite/catalog/internal_tables.ts";
 
 const GROUP_WRITE_BIT = 0o020;
+/** `marmot status` briefly holds the data directory's lock. Wait, so as not to mistake it for a running node. */
+export const LOCK_TIMEOUT_MS = 500;
 /** A large file is truncated in steps of this size, with a pause after each step so that commits can proceed. */
 const TRUNCATE_STEP_BYTES = 32 * 1024 * 1024;
 const TRUNCATE_PAUSE_MS = 10;
@@ -181,6 +183,14 @@ export function tryLockNode(place: NodePlace, waitMs = 0): NodeLock | undefined 
     const lock = openLock(lockFilePath(place), waitMs, lockFile);
     if (lock !== undefined || waitMs === 0 || isRunning(place)) return lock;
   }
+}
+
+/** Creates and locks the data directory. @param conflict the database's path and the reason, for the error */
+export function lockForStart(place: NodePlace, conflict: string): NodeLock {
+  createDataDirectory(place);
+  const lock = tryLockNode(place, LOCK_TIMEOUT_MS);
+  if (lock === undefined) throw new MarmotError(`Cannot start on ${conflict}. Stop that process first.`, EXIT.conflict);
+  return lock;
 }
 
 function openLock(path: string, waitMs: number, acquire: (lock: Database) => unknown): NodeLock | undefined {

@@ -15,9 +15,7 @@ const MAX_FILE_BYTES = 8 * 1024 * 1024;
 const LENGTH_BYTES = 4;
 
 /** Identifies one part of a batch. Stored as the JSON header of a record. */
-export interface SentPart {
-  readonly nonce: string;
-  readonly epoch: number;
+export interface SentPart extends Pick<LastAccepted, "nonce" | "epoch"> {
   /** The number of the part's first message. Versions up to 0.9 omit it. */
   readonly first?: number;
   /** The number of the part's last message. */

@@ -190,6 +190,10 @@ export function malformedMessage(reason: string, options?: ErrorOptions): Messag
   return new MessageFormatError(`Cannot read a message: ${reason}`, options);
 }
 
+export function encodeJson(value: unknown): Uint8Array {
+  return encoder.encode(JSON.stringify(value));
+}
+
 export function bytesToHex(bytes: Uint8Array): string {
   // Node 24 lacks `toHex`, and Buffer is many times slower on Deno 2.6.
   return bytes.toHex?.() ?? Buffer.from(bytes.buffer, bytes.byteOffset, bytes.length).toString("hex");

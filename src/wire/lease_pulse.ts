@@ -1,4 +1,4 @@
-/** Encodes the pulse that a node broadcasts while it has a ticket. Pulses are not stored, so they need no leader. */
+/** Defines the pulse that a node broadcasts while it has a ticket. Pulses are not stored, so they need no leader. */
 
 /** The last part of the subject. */
 export const PULSE_SUBJECT = "pulse";
@@ -8,10 +8,6 @@ export interface Pulse {
   /** The broker that the node is connected to, if both are on one machine. */
   readonly server: string | undefined;
   readonly isHolder: boolean;
-}
-
-export function encodePulse(pulse: Pulse): Uint8Array {
-  return new TextEncoder().encode(JSON.stringify(pulse));
 }
 
 /** Returns undefined for malformed data. */

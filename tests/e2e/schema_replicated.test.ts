@@ -2,7 +2,7 @@
 import assert from "node:assert/strict";
 import { readFile } from "node:fs/promises";
 import { connectBroker } from "../../src/nats/jetstream_broker.ts";
-import { setSchemaMode } from "../../src/schema/admin.ts";
+import { SCHEMA_SETTING_KEY } from "../../src/schema/cluster_schema.ts";
 import { createRecordingLog } from "../harness/recording_log.ts";
 import { clusterTests, type TestNode, waitUntil } from "../harness/cluster.ts";
 import { runProgram } from "../harness/process.ts";
@@ -47,7 +47,7 @@ test("`marmot schema` reports differences, drops a table on all nodes and switch
   await waitForSetting("images");
   // A cluster of version 0.8 has this setting until the command below is repeated.
   const broker = await connectBroker({ urls: [server!.url], shards: 1 }, createRecordingLog());
-  await setSchemaMode(broker.registry, "replicated").finally(() => broker.close());
+  await SCHEMA_SETTING_KEY.set(broker.registry, "replicated").finally(() => broker.close());
   await waitForSetting("replicated");
   await a.app.script("CREATE TABLE old(id INTEGER PRIMARY KEY); CREATE TABLE other(id INTEGER PRIMARY KEY)");
   await waitUntil("the tables exist on b", hasTable(b, "other"), { nodes });

@@ -19,6 +19,7 @@ import {
   findDatabase,
   formatNodeName,
   isRunning,
+  LOCK_TIMEOUT_MS,
   type NodePlace,
   tryLockNode,
   withDatabase,
@@ -32,8 +33,6 @@ import { type CommandContext, openStore, withDatabasePath } from "./context.ts";
 import { formatTime } from "../../core/format.ts";
 import { loadBackup } from "../../app/parts.ts";
 
-/** How long to wait for the data directory's lock, which `marmot status` holds briefly. */
-const LOCK_TIMEOUT_MS = 500;
 /** The store may have been lost with the first machine, and must not delay the recovery for long. */
 const STORE_TIMEOUT_MS = 15_000;
 

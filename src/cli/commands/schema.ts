@@ -6,8 +6,13 @@ import { textKey } from "../../core/registry_client.ts";
 import { findDatabase, withDatabase } from "../../state/data_directory.ts";
 import { type ListedNode, listNodes, readNodeReports } from "../../cluster/node_directory.ts";
 import { IMAGES_FEATURE, listNodesWithout } from "../../cluster/node_report.ts";
-import { readAppliedSchema, type SchemaMode, type SchemaSetting } from "../../schema/cluster_schema.ts";
-import { type ClusterSchema, confirmDrop, decideSchema, readClusterSchema, setSchemaMode } from "../../schema/admin.ts";
+import {
+  readAppliedSchema,
+  SCHEMA_SETTING_KEY,
+  type SchemaMode,
+  type SchemaSetting,
+} from "../../schema/cluster_schema.ts";
+import { type ClusterSchema, confirmDrop, decideSchema, readClusterSchema } from "../../schema/admin.ts";
 import { BUSY_TIMEOUT_MS, openDatabase } from "../../sqlite/driver/connection.ts";
 import { readOrigins } from "../../sqlite/metadata/cursors.ts";
 import { withBroker } from "./connect.ts";
@@ -37,7 +42,7 @@ export async function schema(
   return await withBroker(context, async (broker) => {
     const { registry } = broker;
     if (mode === "replicated") await requireReplicationSupport(context, broker);
-    if (mode !== undefined) await setSchemaMode(registry, await chooseSetting(context, broker, mode));
+    if (mode !== undefined) await SCHEMA_SETTING_KEY.set(registry, await chooseSetting(context, broker, mode));
     if (drop !== undefined || decide) await requireReplicated(broker);
     if (drop !== undefined) {
       await confirmDrop(registry, drop, withDatabase(context.dbPath, { readOnly: true }, readAppliedSchema));

@@ -16,7 +16,7 @@ import type { Runtime } from "../../core/runtime_interface.ts";
 import type { Store } from "../../core/store_interface.ts";
 import { retry, type RetryPolicy } from "../../core/retry.ts";
 import type { NodeOptions } from "../../node/options.ts";
-import { createDataDirectory, isEmptyFile, removeDatabase, tryLockNode } from "../../state/data_directory.ts";
+import { isEmptyFile, lockForStart, removeDatabase } from "../../state/data_directory.ts";
 import type { SiteDatabase } from "../../state/site_file.ts";
 import { resolveDatabasePaths } from "../../state/database_paths.ts";
 import { downloadBlocks } from "./restore/block_restore.ts";
@@ -30,7 +30,6 @@ import { markStarting } from "../../state/startup.ts";
 import { downloadSnapshot } from "../../snapshot/download.ts";
 
 const FETCHED_SUFFIX = ".marmot-fetched";
-const LOCK_TIMEOUT_MS = 500;
 /** An unreachable store must not keep a database with rows from replicating. */
 const STORE_TIMEOUT_MS = 10_000;
 const RETRY_INTERVAL_MS = 1_000;
@@ -57,14 +56,7 @@ export async function restoreOnStart(
   if (decision === "warn about backup") await warnAboutBackup(options, snapshots.store, signal);
   if (decision !== "restore backup") return false;
   const place = { ...resolveDatabasePaths(dbPath), created: false };
-  createDataDirectory(place);
-  const lock = tryLockNode(place, LOCK_TIMEOUT_MS);
-  if (lock === undefined) {
-    throw new MarmotError(
-      `Cannot start on ${dbPath}: another Marmot process is using it. Stop that process first.`,
-      EXIT.conflict,
-    );
-  }
+  const lock = lockForStart(place, `${dbPath}: another Marmot process is using it`);
   const fetched = place.dbPath + FETCHED_SUFFIX;
   try {
     using _starting = markStarting(place.folder, runtime.log, "restoring the backup");

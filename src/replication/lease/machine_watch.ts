@@ -6,7 +6,8 @@
  */
 import type { Messenger } from "../../core/broker_interface.ts";
 import type { ChangeStream } from "../../core/change_stream_interface.ts";
-import { decodePulse, encodePulse, PULSE_SUBJECT } from "../../wire/lease_pulse.ts";
+import { encodeJson } from "../../wire/bytes.ts";
+import { decodePulse, type Pulse, PULSE_SUBJECT } from "../../wire/lease_pulse.ts";
 import type { OpenTicket } from "../../wire/lease_records.ts";
 import { type LivenessOptions, MAX_ELECTION_MS, SHARED_TIMES } from "./liveness.ts";
 
@@ -55,7 +56,7 @@ export class MachineWatch {
     const server = this.messenger?.localServer;
     // A node that has moved to another machine's broker must say so.
     if (server === undefined && !this.hasSentPulse) return Infinity;
-    this.messenger?.publish(PULSE_SUBJECT, encodePulse({ node, server, isHolder }));
+    this.messenger?.publish(PULSE_SUBJECT, encodeJson({ node, server, isHolder } satisfies Pulse));
     this.hasSentPulse = true;
     this.nextPulseAt = now + PULSE_INTERVAL_MS;
     return PULSE_INTERVAL_MS;

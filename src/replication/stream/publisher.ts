@@ -71,9 +71,8 @@ export type PublisherState =
   | { readonly kind: "marking"; epoch: number; sentAt: number | undefined; readonly isCaughtUp?: true }
   | ReadyState;
 
-interface ReadyState {
+interface ReadyState extends MessageNumber {
   readonly kind: "ready";
-  readonly epoch: number;
   number: number;
   /** The last accepted number when the epoch was last resumed, and how often it was resumed there. */
   resumed?: { readonly after: number; readonly times: number };

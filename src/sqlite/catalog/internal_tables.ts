@@ -137,7 +137,12 @@ export function writeMetadata(db: Database, name: string, value: string): void {
 
 /** Returns true if the database belongs to a node or did in the past. */
 export function hasInternalTables(db: Database): boolean {
-  return db.prepare("SELECT 1 FROM main.sqlite_schema WHERE name = ?").get(`${PREFIX}node`) !== undefined;
+  return hasObject(db, `${PREFIX}node`);
+}
+
+/** Databases used only by older versions lack some internal tables, such as the conflict log. */
+export function hasObject(db: Database, name: string): boolean {
+  return db.prepare("SELECT 1 FROM main.sqlite_schema WHERE name = ?").get(name) !== undefined;
 }
 
 /** Returns the SQL of the application's schema objects as one string, for detecting schema changes. */
@@ -181,9 +186,7 @@ export function clearNodeIdentity(db: Database): void {
     .map((name) => `'${name}'`);
   db.exec(`DELETE FROM ${NODE_TABLE} WHERE name IN (${identityKeys.join(", ")})`);
   // The new node has no change feed consumers yet. Databases from older Marmot versions lack this table.
-  const hasChangeFeed =
-    db.prepare("SELECT 1 FROM main.sqlite_schema WHERE name = ?").get(`${PREFIX}arrived`) !== undefined;
-  if (hasChangeFeed) db.exec(`DELETE FROM ${CHANGE_FEED_TABLE}`);
+  if (hasObject(db, `${PREFIX}arrived`)) db.exec(`DELETE FROM ${CHANGE_FEED_TABLE}`);
 }
 
 /** Drops all of Marmot's triggers, views and tables, and returns their names. */

@@ -5,6 +5,8 @@ export function id(name: string): string {
   return `"${name.replaceAll('"', '""')}"`;
 }
 
+export const idList = (names: readonly string[]): string => names.map(id).join();
+
 /** Removes any of SQLite's identifier quoting styles. An unquoted name is returned unchanged. */
 export function unquote(name: string): string {
   const quote = name[0]!;

@@ -9,7 +9,7 @@ import { findUniqueInputs } from "../catalog/merge_rules.ts";
 import { IS_ENTRY, logName, valueColumn } from "../changelog/triggers.ts";
 import { OP_BEFORE_IMAGE, OP_MERGED_UPDATE, OP_WITHDRAWN } from "../changelog/update_classifier.ts";
 import { findRowidAlias } from "../ddl/migration_planner.ts";
-import { fold, id } from "../driver/quote.ts";
+import { fold, id, idList } from "../driver/quote.ts";
 import { hasRows } from "../metadata/capture_gaps.ts";
 import { readChosenId } from "../metadata/id_origins.ts";
 import { readNextIds } from "../metadata/id_partitions.ts";
@@ -25,8 +25,6 @@ import {
 } from "./image_file.ts";
 
 const TOUCHED = "temp.marmot_touched";
-
-const list = (columns: readonly string[]) => columns.map(id).join();
 
 export function describeTable(db: Database, table: string): CopiedTable {
   const definition = "SELECT name, sql FROM main.sqlite_schema WHERE type = 'table' AND name = ? COLLATE NOCASE";
@@ -45,7 +43,7 @@ export function describeTable(db: Database, table: string): CopiedTable {
 
 /** The image's columns have no type, so they convert nothing. */
 function copyRows(db: Database, into: string, columns: readonly string[], source: string): void {
-  db.exec(`CREATE TABLE ${into}(${list(columns)}); INSERT INTO ${into} SELECT ${list(columns)} FROM ${source}`);
+  db.exec(`CREATE TABLE ${into}(${idList(columns)}); INSERT INTO ${into} SELECT ${idList(columns)} FROM ${source}`);
 }
 
 export function exportTable(db: Database, name: string): CopiedTable {
@@ -112,7 +110,7 @@ export function exportPatch(
   const identifying = [...key.map(fold), ...findUniqueInputs(table)];
   const needsWholeRows = changed.some((column) => identifying.includes(fold(column)));
 
-  db.exec(`CREATE TABLE ${TOUCHED}(is_whole, ${list(key.map(valueColumn))})`);
+  db.exec(`CREATE TABLE ${TOUCHED}(is_whole, ${idList(key.map(valueColumn))})`);
   const entryKey = key.map((column) => `e.${id(valueColumn(column))}`).join();
   const isWhole = needsWholeRows ? "1" : `NOT ${isPatch}`;
   db.exec(`INSERT INTO ${TOUCHED} SELECT ${isWhole}, ${entryKey} FROM ${entries} WHERE e.${IS_ENTRY}`);

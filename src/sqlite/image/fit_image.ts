@@ -16,7 +16,7 @@ import { OP_BEFORE_IMAGE } from "../changelog/update_classifier.ts";
 import { findRowidAlias, type TableOrigin } from "../ddl/migration_planner.ts";
 import { findTableOrigins, unifyStableIds } from "../ddl/stable_ids.ts";
 import type { SchemaState } from "../ddl/three_way_merge.ts";
-import { fold, id } from "../driver/quote.ts";
+import { fold, id, idList } from "../driver/quote.ts";
 import { exactColumns, readExact, type TextEncoding } from "../driver/values.ts";
 import type { InstalledState } from "../install/installed_state.ts";
 import { readGaps } from "../metadata/capture_gaps.ts";
@@ -57,7 +57,6 @@ export interface DroppedValues extends Pick<TableShape, "table" | "columns" | "k
   readonly readRows: () => Iterable<SqlValue[]>;
 }
 
-const list = (columns: readonly string[]) => columns.map(id).join();
 const logged = (column: string) => id(valueColumn(column));
 const former = (column: string) => id(`former_${column}`);
 
@@ -93,7 +92,7 @@ export function hasOtherValues(db: Database, table: Table, image: CopiedTable, c
   const parts = isPatch(image) && image.updated.includes(column) ? ["rows", "updates"] as const : ["rows"] as const;
   const filter = key.length === 0
     ? `EXCEPT SELECT ${value} FROM ${local}`
-    : `JOIN ${local} AS t USING (${list(key)}) WHERE t.${value} IS NOT i.${value}`;
+    : `JOIN ${local} AS t USING (${idList(key)}) WHERE t.${value} IS NOT i.${value}`;
   return [...key, column].every((one) => image.columns.includes(one)) &&
     parts.some((part) => db.prepare(`SELECT i.${value} FROM ${imageTable(part, image.name)} AS i ${filter}`).get());
 }
@@ -174,7 +173,7 @@ export class FittedTable {
         const own = `iif(t.marmot_found, t.${id(column)}, ${fills.sql[fills.columns.indexOf(index)] ?? "NULL"})`;
         return source === undefined || prefersLocal ? own : info[i]![1] ? `ifnull(${source}, ${own})` : source;
       });
-    const [checked, wanted, columns] = [`image.${id(name)}`, this.nameScratch("wanted"), list(this.columns)];
+    const [checked, wanted, columns] = [`image.${id(name)}`, this.nameScratch("wanted"), idList(this.columns)];
     const pairs = this.joinRows();
     db.exec(`CREATE TABLE ${wanted} AS SELECT ${columns} FROM ${checked};
       INSERT INTO ${wanted} SELECT ${listValues(false)} FROM ${pairs} ORDER BY t.marmot_found DESC;
@@ -189,8 +188,8 @@ export class FittedTable {
     const { local, image } = this;
     const key = local.key.filter((column) => !isCounted(local) || this.hasSameType(column));
     const hasSameKind = !isPatch(image) || (!isCounted(local) && image.key.length === key.length);
-    const grouping = isCounted(local) ? `GROUP BY ${list(key)}` : "";
-    const rows = `(SELECT ${list(listStoredColumns(local))}, 1 AS marmot_found FROM main.${
+    const grouping = isCounted(local) ? `GROUP BY ${idList(key)}` : "";
+    const rows = `(SELECT ${idList(listStoredColumns(local))}, 1 AS marmot_found FROM main.${
       id(local.name)
     } ${grouping})`;
     const isSameRow = key.map((column) => `t.${id(column)} IS +${this.findSource(column)}`).join(" AND ");

@@ -5,7 +5,7 @@ import { PREFIX } from "../catalog/introspect.ts";
 import { tokenize } from "../catalog/sql_scanner.ts";
 import { runMigration } from "../ddl/migration_planner.ts";
 import { OBJECT_TYPES, objectKey, readSchemaObjects, type SchemaObject } from "../ddl/schema_objects.ts";
-import { fold, id } from "../driver/quote.ts";
+import { fold, id, idList } from "../driver/quote.ts";
 import { readNextIds } from "../metadata/id_partitions.ts";
 import {
   type CopiedTable,
@@ -20,8 +20,6 @@ import {
 import { dropObjects, readTriggers, rebuildIndexes, refillVirtualTables } from "./local_effects.ts";
 import { LocalRows } from "./local_rows.ts";
 import { isStoredTable, listChangedObjects, type SchemaStep, type TablePlan } from "./schema_step.ts";
-
-const list = (columns: readonly string[]) => columns.map(id).join();
 
 /** Changes the schema and fills the copied tables. The tables in the plan's scope are left without Marmot's triggers. */
 export function replaceTables(
@@ -68,7 +66,9 @@ export function replaceTables(
 }
 
 function insertRows(db: Database, { name, columns, counter }: CopiedTable, onConflict: "FAIL" | "REPLACE"): void {
-  db.exec(`INSERT OR ${onConflict} INTO main.${id(name)}(${list(columns)}) SELECT * FROM ${imageTable("rows", name)}`);
+  db.exec(
+    `INSERT OR ${onConflict} INTO main.${id(name)}(${idList(columns)}) SELECT * FROM ${imageTable("rows", name)}`,
+  );
   if (counter === undefined || readNextIds(db).size === 0) return;
   db.prepare("UPDATE main.sqlite_sequence SET seq = max(seq, ?) WHERE name = ?").run(BigInt(counter), name);
 }
@@ -80,14 +80,14 @@ export function patchExistingRows(db: Database, table: PatchedTable): void {
   db.exec(`DELETE FROM ${target} WHERE ${hasKeyInSql(table, `SELECT * FROM ${imageTable("deletes", name)}`)}`);
   if (table.hasAllKeys) {
     const pending = selectLoggedKeysSql(table);
-    const isGone = [`SELECT ${list(key)} FROM ${updates}`, pending].map((keys) => lacksKeyInSql(table, keys));
+    const isGone = [`SELECT ${idList(key)} FROM ${updates}`, pending].map((keys) => lacksKeyInSql(table, keys));
     db.exec(`DELETE FROM ${target} WHERE ${isGone.join(" AND ")}`);
   }
   if (updated.length > 0) {
     const valuesOf = (row: string) => updated.map((column) => `${row}.${id(column)}`);
     const isSameRow = key.map((column, i) => `t.${id(column)}${keyCollates[i]} = +u.${id(column)}`).join(" AND ");
     db.exec(
-      `UPDATE OR FAIL ${target} SET (${list(updated)}) = (${valuesOf("u").join()}) FROM ${updates} AS u ` +
+      `UPDATE OR FAIL ${target} SET (${idList(updated)}) = (${valuesOf("u").join()}) FROM ${updates} AS u ` +
         `WHERE ${isSameRow} AND ${differsSql(valuesOf("t"), valuesOf("u"))}`,
     );
   }

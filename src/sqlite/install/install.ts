@@ -16,11 +16,7 @@ import {
 } from "../../core/table_filter.ts";
 import { transaction, tryInSavepoint } from "../driver/connection.ts";
 import { findDroppableColumns } from "../catalog/droppable_columns.ts";
-import {
-  enforceAutoincrementPolicy,
-  findCollidingTables,
-  storeRequestedPolicy,
-} from "../metadata/autoincrement_policy.ts";
+import { enforceAutoincrementPolicy, findCollidingTables, ID_POLICY } from "../metadata/autoincrement_policy.ts";
 import { advanceCaptureGeneration, readEffectiveFilter, writeTableFilter } from "../metadata/backup_metadata.ts";
 import { deleteTableGaps, hasRows, recordGap, renameRepairState } from "../metadata/capture_gaps.ts";
 import { GapRows } from "../metadata/gap_rows.ts";
@@ -95,7 +91,7 @@ import {
   writeMergePolicy,
 } from "../metadata/merge_policy.ts";
 import { rememberObjects } from "../metadata/schema_history_sync.ts";
-import { storeRestoredSettings } from "../metadata/restored_settings.ts";
+import { RESTORED } from "../metadata/restored_settings.ts";
 import {
   chooseMergeRules,
   chooseUpdateCapture,
@@ -286,8 +282,8 @@ class Installation {
     const keylessMode = chooseKeylessMode(this.db, this.request);
     if (keylessMode !== readKeylessMode(this.db)) writeMetadata(this.db, KEYLESS_METADATA_KEY, keylessMode!);
     this.adoptsMirrors = storeMirrorSettings(this.db, this.request);
-    storeRequestedPolicy(this.db, this.schema);
-    storeRestoredSettings(this.db, this.schema);
+    ID_POLICY.install(this.db, this.schema);
+    RESTORED.install(this.db, this.schema);
     this.hasSchemaChanged = readMetadata(this.db, "schema") !== String(schemaVersion(this.db));
     this.names = SchemaHistory.read(this.db);
     this.isUndoPaused = readUndoPause(this.db) !== undefined;

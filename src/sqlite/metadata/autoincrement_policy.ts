@@ -17,7 +17,7 @@ import { isAutoincrement } from "./id_partitions.ts";
 import { MANAGED_ID_LIMIT } from "./id_triggers.ts";
 import { StagedValue } from "./staged_value.ts";
 
-const POLICY = new StagedValue<AutoincrementPolicy>("autoincrement", `${PREFIX}autoincrement`, "policy");
+export const ID_POLICY = new StagedValue<AutoincrementPolicy>("autoincrement", `${PREFIX}autoincrement`, "policy");
 
 export const AUTOINCREMENT_KEY = jsonKey<SharedAutoincrementPolicy>("autoincrement", { all: false, version: 0 });
 /** Limits how long a conversion holds the write lock. Each table gets two triggers. */
@@ -44,7 +44,7 @@ export interface AutoincrementPolicy extends SharedAutoincrementPolicy {
 
 /** Returns the policy, including a change that has not been installed yet. */
 export function readAutoincrementPolicy(db: Database): AutoincrementPolicy {
-  return POLICY.read(db) ?? { all: false, version: 0, tables: [] };
+  return ID_POLICY.read(db) ?? { all: false, version: 0, tables: [] };
 }
 
 /** Returns the policy of a cluster that starts on this database: that of its backup or operator, or the default. */
@@ -67,12 +67,7 @@ export function adoptAutoincrementPolicy(db: Database, shared: SharedAutoincreme
 
 /** Changes the policy. Must be called inside a transaction. */
 export function requestAutoincrementPolicy(db: Database, policy: AutoincrementPolicy): void {
-  POLICY.stage(db, policy);
-}
-
-/** Moves a changed policy to the metadata table, which must exist. */
-export function storeRequestedPolicy(db: Database, schema: Schema): void {
-  POLICY.install(db, schema);
+  ID_POLICY.stage(db, policy);
 }
 
 /** Returns true if the table's first key column is a foreign key. The application copies it from the parent row. */
@@ -134,7 +129,7 @@ export function enforceAutoincrementPolicy(db: Database, schema: Schema, pattern
     .filter((table) => findReasonToSkip(db, table, schema) === undefined);
   const added = [...new Set([...named, ...colliding])].filter(canAddAutoincrement);
   // Remove the keyword only once, because a later migration may declare it.
-  const revertedBefore = POLICY.readInstalled(db)?.reverted ?? [];
+  const revertedBefore = ID_POLICY.readInstalled(db)?.reverted ?? [];
   const removed = findTables(reverted.filter((name) => !revertedBefore.includes(name))).filter(isAutoincrement);
   addAutoincrement(db, added);
   removeAutoincrement(db, removed);

@@ -18,7 +18,7 @@ import {
 import { decodeFrame, encodeFrame } from "../../wire/frame_codec.ts";
 import { LazyStatement } from "../driver/lazy_statement.ts";
 import { type ConflictLogSize, readConflictLimits } from "./conflict_limits.ts";
-import { CONFLICTS_TABLE, readMetadata, writeMetadata } from "../catalog/internal_tables.ts";
+import { CONFLICTS_TABLE, hasObject, readMetadata, writeMetadata } from "../catalog/internal_tables.ts";
 import { LIMIT } from "../driver/quote.ts";
 import { PREFIX } from "../catalog/introspect.ts";
 
@@ -322,7 +322,7 @@ function listRuns(oldIds: ReadonlyMap<bigint, bigint>): Renumbering["runs"] {
 
 /** Returns how many conflicts are missing from the log because of its limits. */
 export function countDroppedConflicts(db: Database): number {
-  if (!hasConflictLog(db)) return 0;
+  if (!hasObject(db, `${PREFIX}conflicts`)) return 0;
   const [unrecorded] = db.prepare(`SELECT total(winner) FROM ${CONFLICTS_TABLE} WHERE ${IS_COUNTER}`).get()!;
   return Number(unrecorded) + Number(readMetadata(db, TRIMMED_KEY) ?? 0);
 }
@@ -353,7 +353,7 @@ export interface ConflictFilter {
 
 /** Returns the conflicts that match the filter, oldest first. */
 export function readConflicts(db: Database, { table, since, id }: ConflictFilter): LoggedConflict[] {
-  if (!hasConflictLog(db)) return [];
+  if (!hasObject(db, `${PREFIX}conflicts`)) return [];
   // A plain comparison lets SQLite use the index.
   const hasId = id === undefined ? "?3 IS NULL" : "id = ?3";
   const where = `${IS_ENTRY} AND (?1 IS NULL OR table_name = ?1 COLLATE NOCASE) AND time >= ?2 AND ${hasId}`;
@@ -371,7 +371,7 @@ export function listUnresolvedConflicts(
   db: Database,
   limit: number,
 ): { readonly id: string; readonly version: string }[] {
-  if (!hasConflictLog(db)) return [];
+  if (!hasObject(db, `${PREFIX}conflicts`)) return [];
   const where = `${IS_ENTRY} AND ${RESOLUTION_SQL} IS NULL`;
   const columns = `id, time, rowid, ${ENTRY_BYTES_SQL}`;
   return db.prepare(
@@ -382,7 +382,7 @@ export function listUnresolvedConflicts(
 
 /** Returns the number of rows in the log and its last rowid, which takes no scan of the entries. */
 export function readConflictLogExtent(db: Database): { readonly rows: number; readonly end: number } {
-  if (!hasConflictLog(db)) return { rows: 0, end: 0 };
+  if (!hasObject(db, `${PREFIX}conflicts`)) return { rows: 0, end: 0 };
   const [rows, end] = db.prepare(
     `SELECT (SELECT count(*) FROM ${CONFLICTS_TABLE}), (SELECT max(rowid) FROM ${CONFLICTS_TABLE})`,
   ).get()!;
@@ -405,7 +405,7 @@ export interface ConflictCount {
 
 /** Counts the unresolved conflicts by table and kind. */
 export function countUnresolvedConflicts(db: Database): ConflictCount[] {
-  if (!hasConflictLog(db)) return [];
+  if (!hasObject(db, `${PREFIX}conflicts`)) return [];
   const where = `${IS_ENTRY} AND ${RESOLUTION_SQL} IS NULL`;
   const sql = `SELECT table_name, ${KIND_SQL}, count(*) FROM ${CONFLICTS_TABLE} AS c WHERE ${where} GROUP BY 1, 2`;
   return db.prepare(sql).all()
@@ -489,13 +489,8 @@ export function listSkipped({ changes }: TableChanges, nodeId: string): Conflict
     .filter(({ loserNode }) => loserNode === nodeId);
 }
 
-/** Returns true if the conflict log exists. Databases used only by older versions do not have one. */
-function hasConflictLog(db: Database): boolean {
-  return db.prepare("SELECT 1 FROM main.sqlite_schema WHERE name = ?").get(`${PREFIX}conflicts`) !== undefined;
-}
-
 /** Counts the conflicts of one kind, or all conflicts if `kind` is omitted. */
 export function countConflicts(db: Database, kind?: ConflictKind): number {
   const sql = `SELECT count(*) FROM ${CONFLICTS_TABLE} WHERE ${IS_ENTRY} AND (?1 IS NULL OR ${KIND_SQL} = ?1)`;
-  return !hasConflictLog(db) ? 0 : Number(db.prepare(sql).get(kind ?? null)![0]);
+  return !hasObject(db, `${PREFIX}conflicts`) ? 0 : Number(db.prepare(sql).get(kind ?? null)![0]);
 }

@@ -4,6 +4,7 @@ import { findMigratingNode, type LeaseState } from "../../wire/lease_records.ts"
 import {
   GAPS_TABLE,
   hasInternalTables,
+  hasObject,
   LEASE_KEY_PREFIX,
   NODE_TABLE,
   readMetadata,
@@ -92,8 +93,7 @@ export function deletePendingMigration(db: Database): void {
 export function mayCopyMigrations(db: Database): boolean {
   if (!hasInternalTables(db)) return false;
   if (readMetadata(db, SCHEMA_SETTING_METADATA_KEY) === "images") return true;
-  const hasTable = db.prepare("SELECT 1 FROM main.sqlite_schema WHERE name = ?");
-  return hasTable.get(UNDO_TABLE) !== undefined && readMetadata(db, APPLIED_SCHEMA_KEY) !== undefined;
+  return hasObject(db, UNDO_TABLE) && readMetadata(db, APPLIED_SCHEMA_KEY) !== undefined;
 }
 
 /** Adds the schema changes since the last installation to the pending migration. Returns false if there are none. */
@@ -118,7 +118,7 @@ export function isPublishingMigration(db: Database): boolean {
 /** Lists the tables whose uncaptured rows still need a comparison with another node, because no image will carry them. */
 export function listUnrepairedTables(db: Database): string[] {
   // Version 0.1 had no gaps.
-  const hasGaps = db.prepare("SELECT 1 FROM main.sqlite_schema WHERE name = ?").get(`${PREFIX}gaps`) !== undefined;
+  const hasGaps = hasObject(db, `${PREFIX}gaps`);
   if (!hasGaps || readOrigins(db).length < 2 || readPendingMigration(db) !== undefined) return [];
   const captured = `SELECT lower(name) FROM ${TABLES_TABLE} WHERE state = 'captured'`;
   return db.prepare(`SELECT DISTINCT table_name FROM ${GAPS_TABLE} WHERE table_name IN (${captured})`).all().map(

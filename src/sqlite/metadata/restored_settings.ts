@@ -7,7 +7,7 @@
 import type { Database } from "../../core/database_interface.ts";
 import { DEFAULT_ID_BLOCK } from "../../core/defaults.ts";
 import { dropInternalObjects, hasInternalTables, readMetadata } from "../catalog/internal_tables.ts";
-import { PREFIX, readSchema, type Schema } from "../catalog/introspect.ts";
+import { PREFIX, readSchema } from "../catalog/introspect.ts";
 import { readKeylessMode } from "../catalog/keyless_tables.ts";
 import { hasMigrationTool } from "../ddl/migration_tables.ts";
 import { fold } from "../driver/quote.ts";
@@ -16,7 +16,7 @@ import { type MergePolicy, readMergePolicy, resolveTablePolicy } from "./merge_p
 import { SchemaHistory } from "./schema_history.ts";
 import { StagedValue } from "./staged_value.ts";
 
-const RESTORED = new StagedValue<ClusterSettings>("restored settings", `${PREFIX}restored_settings`, "settings");
+export const RESTORED = new StagedValue<ClusterSettings>("restored settings", `${PREFIX}restored_settings`, "settings");
 /** The metadata keys of the settings that nothing else needs in the database. Version 0.3 does not write them. */
 export const SCHEMA_MODE_METADATA_KEY = "schema mode";
 export const SCHEMA_SETTING_METADATA_KEY = "schema setting";
@@ -102,9 +102,4 @@ export function writeRestoredSettings(db: Database, settings: ClusterSettings): 
 /** Returns the settings for a cluster that starts on this database: those of its backup, or the defaults. */
 export function readInitialSettings(db: Database): ClusterSettings {
   return RESTORED.read(db) ?? DEFAULT_SETTINGS;
-}
-
-/** Moves restored settings to the metadata table, which must exist. */
-export function storeRestoredSettings(db: Database, schema: Schema): void {
-  RESTORED.install(db, schema);
 }

@@ -3,7 +3,7 @@
  * installation moves it to the metadata table.
  */
 import type { Database } from "../../core/database_interface.ts";
-import { hasInternalTables, readMetadata, writeMetadata } from "../catalog/internal_tables.ts";
+import { hasInternalTables, hasObject, readMetadata, writeMetadata } from "../catalog/internal_tables.ts";
 import type { Schema } from "../catalog/introspect.ts";
 import { id, quoteString } from "../driver/quote.ts";
 
@@ -13,8 +13,7 @@ export class StagedValue<T> {
 
   /** Returns the staged value, or else the installed one, if any. */
   read(db: Database): T | undefined {
-    const isStaged = db.prepare("SELECT 1 FROM main.sqlite_schema WHERE name = ?").get(this.view) !== undefined;
-    return isStaged ? JSON.parse(this.readView(db)) : this.readInstalled(db);
+    return hasObject(db, this.view) ? JSON.parse(this.readView(db)) : this.readInstalled(db);
   }
 
   readInstalled(db: Database): T | undefined {

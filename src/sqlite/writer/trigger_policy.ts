@@ -183,10 +183,8 @@ export class TriggerPolicy {
     }
     if (trigger.startsWith(GUARD_PREFIX) || trigger.startsWith(PREFIX)) return;
     this.compiled.add(trigger);
-    let effects = this.effects.get(trigger);
-    if (effects === undefined) {
-      this.effects.set(trigger, effects = { inserts: new Set(), changes: new Set(), functions: new Set() });
-    }
+    const create = () => ({ inserts: new Set<string>(), changes: new Set<string>(), functions: new Set<string>() });
+    const effects = getOrCreate(this.effects, trigger, create);
     if (action === SQLITE_INSERT) effects.inserts.add(fold(first!));
     if (action === SQLITE_DELETE || action === SQLITE_UPDATE) effects.changes.add(fold(first!));
     if (action === SQLITE_FUNCTION) effects.functions.add(fold(second!));

@@ -2,6 +2,7 @@
  * Reads, writes and merges a cluster's archive segments. Consecutive segments form a chain, and a new chain starts
  * after each gap.
  */
+import { encodeJson } from "../../../wire/bytes.ts";
 import type { Store } from "../../../core/store_interface.ts";
 import {
   buildSegmentName,
@@ -136,11 +137,7 @@ export class Archive {
 
   /** Records that the archive is up to date. In an idle cluster there are no new segments to show this. */
   async writeWatermark(watermark: Watermark): Promise<void> {
-    await this.store.put(
-      `${WATERMARK_DIRECTORY}/${this.cluster}`,
-      new TextEncoder().encode(JSON.stringify(watermark)),
-      this.signal,
-    );
+    await this.store.put(`${WATERMARK_DIRECTORY}/${this.cluster}`, encodeJson(watermark), this.signal);
   }
 
   /**
@@ -161,7 +158,7 @@ export class Archive {
     const known = await this.readStreamEnds();
     if (known.some(({ time }) => time === end.time)) return;
     const ends = known.concat(await this.readWatermark() ?? [], end);
-    await this.store.put(this.streamEndsName, new TextEncoder().encode(JSON.stringify(ends)), this.signal);
+    await this.store.put(this.streamEndsName, encodeJson(ends), this.signal);
   }
 
   readStreamEnds(): Promise<Watermark[]> {
