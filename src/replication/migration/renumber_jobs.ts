@@ -10,7 +10,7 @@ import {
   listCollisions,
   type PendingInsert,
   readDeletedInserts,
-  readPendingDeletes,
+  readPendingIds,
   readPendingInserts,
   readRivals,
   type Rival,
@@ -165,10 +165,10 @@ export function renumberLostRows(context: JobContext, { snapshotPath, moved, gen
       const ids = generated.get(name) ?? [];
       const source = { db: snapshot, encoding, tableSql: id(table.name), columns: table.columns, chosenId: 0n };
       const [rivals, isSameRecord] = [readRivals(source, table, ids), createRecordTest(table, moves)];
-      const [finder, deleted] = [new RowFinder(db, table, schema.encoding), readPendingDeletes(db, table)];
+      const [finder, pending] = [new RowFinder(db, table, schema.encoding), readPendingIds(db, table)];
       const colliding = ids.filter((rowId) => {
         const [row, rival] = [finder.read([rowId]), rivals.get(rowId)];
-        return row === undefined ? deleted.has(rowId) : rival === undefined || !isSameRecord(row, rival);
+        return row === undefined ? pending.has(rowId) : rival === undefined || !isSameRecord(row, rival);
       });
       return moves.moveToUnusedIds(table, colliding, ids.reduce(larger, BigInt(highestIds[name] ?? 0)));
     };

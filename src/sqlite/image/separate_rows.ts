@@ -64,8 +64,9 @@ export function readDeletedInserts(db: Database, table: Table, gap: GapRows): Se
   return new Set(keys.filter(gap.createInsertTest()).flat());
 }
 
-export function readPendingDeletes(db: Database, { name, key }: Table): Set<bigint> {
-  const select = `SELECT ${id(valueColumn(key[0]!))} FROM main.${id(logName(name))} WHERE op = ${OP_DELETE}`;
+/** Returns the IDs in all pending entries. A row that REPLACE has displaced can have entries, but no delete. */
+export function readPendingIds(db: Database, { name, key }: Table): Set<bigint> {
+  const select = `SELECT ${id(valueColumn(key[0]!))} FROM main.${id(logName(name))} WHERE ${IS_ENTRY}`;
   return new Set(db.prepare(select).all().flat() as bigint[]);
 }
 

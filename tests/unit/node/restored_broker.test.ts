@@ -163,6 +163,19 @@ test("a pending delete of a lost row spares the record that has got its ID since
   await cluster.expectRows(REVIEWS, ["New good"]);
 });
 
+test("a pending update of a lost row that REPLACE has displaced spares the record that has got its ID", async () => {
+  await using cluster = await DiskCluster.create(`${SCHEMA} CREATE UNIQUE INDEX titles ON book(title)`);
+  const [server, device] = [await cluster.add(), await cluster.add()];
+  const restore = await backUpServer(cluster);
+  await server.publish("INSERT INTO book VALUES (NULL, 'Lost', 1, 1)");
+  await restore();
+  await server.publish(addBook("New"));
+  device.write("UPDATE book SET price = 7 WHERE title = 'Lost'; REPLACE INTO book VALUES (NULL, 'Lost', 8, 1)");
+  await device.start();
+  await cluster.expectRows(BOOKS, ["Emma 1 1", "Lost 8 1", "New 1 1", "Persuasion 1 1", "Sanditon 1 1"]);
+  await cluster.expectRows(REVIEWS, ["New good"]);
+});
+
 for (const merge of ["column", "row"] as const) {
   test(`changes that were pending in the backup undo nothing, and writes before the start stay: ${merge}`, async () => {
     await using cluster = await DiskCluster.create(SCHEMA);
