@@ -1,6 +1,6 @@
 /** Runs whole clusters in virtual time, with seeded network and disk faults. See scripts/simulate.ts. */
 import assert from "node:assert/strict";
-import { readFileSync } from "node:fs";
+import { existsSync, readFileSync } from "node:fs";
 import { test } from "node:test";
 import { MUTANTS } from "../harness/simulation/mutants.ts";
 import { SITE } from "../harness/simulation/mutants_site.ts";
@@ -61,6 +61,10 @@ test("random histories detect injected bugs", async () => {
   const { code, stdout, stderr } = await runProgram(command, { timeoutMs: TIMEOUT_MS });
   assert.equal(code, 0, `${stdout}${stderr}`);
   assert.match(stdout, new RegExp(`^${QUICK_MUTANTS.length} of ${QUICK_MUTANTS.length} mutants were found$`, "m"));
+});
+
+test("every test that a mutant names exists", () => {
+  assert.deepEqual(MUTANTS.filter(({ test }) => test && !existsSync(`${PROJECT}tests/${test}.test.ts`)), []);
 });
 
 test("every mutant has a unique name and matches the source exactly once", () => {

@@ -86,7 +86,7 @@ const TEST_BY_NAME: Readonly<Record<string, string>> = {
   "stale row image after a cascade": "unit/sqlite/application_triggers",
   "stale row images not recaptured": "unit/sqlite/application_triggers",
   "validation triggers repeated": "unit/sqlite/application_triggers",
-  "clone skips the read-back": "unit/backup/clone",
+  "clone skips the read-back": "unit/snapshot/clone",
   "transient error parks a table": "unit/sqlite/transient_errors",
   "incomplete guard treated as complete": "unit/sqlite/transient_errors",
   "startup does not wait for a lock": "unit/sqlite/transient_errors",

@@ -33,6 +33,8 @@ class LockInjectingNode extends RunningNode {
       throw new Error("database is locked");
     };
     const observeDataVersion = (row: Row | undefined): Row | undefined => {
+      // Other callers read the version too, but only this one reports each commit once.
+      if (!/\bpollForCommit\b/.test(new Error().stack!)) return row;
       this.failsNext = this.failAfter === "commit seen" && this.version !== row?.[0];
       if (this.failsNext) this.failAfter = undefined;
       this.version = row?.[0];
