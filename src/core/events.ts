@@ -268,6 +268,13 @@ export const EVENTS = {
     level: "warn",
     message: "cannot apply an ON DELETE action; run `marmot doctor` to find the orphaned rows",
   },
+  referencesUncertain: {
+    code: "references_uncertain",
+    name: "pending rows may refer to changed IDs",
+    level: "warn",
+    message: "pending rows may refer to rows that were set aside, and that the cluster has under other IDs or not " +
+      "at all; compare their parents with the kept copy",
+  },
   orphansAdopted: {
     code: "orphans_adopted",
     name: "orphans reference new rows",

@@ -8,9 +8,11 @@ import { readRebaseInput, UNSHARED_MIGRATION } from "../replication/migration/ov
 import { type ChunkUpdate, TableDiff } from "../replication/repair/table_diff.ts";
 import type { Replication } from "../replication/replication.ts";
 import { readAppliedSchema } from "../schema/cluster_schema.ts";
+import { readForeignKeys } from "../sqlite/catalog/foreign_keys.ts";
 import { schemaVersion } from "../sqlite/catalog/introspect.ts";
 import { transaction } from "../sqlite/driver/connection.ts";
 import { readDatabaseSize } from "../sqlite/driver/pragmas.ts";
+import { fold } from "../sqlite/driver/quote.ts";
 import { readGaps } from "../sqlite/metadata/capture_gaps.ts";
 import { CursorStore } from "../sqlite/metadata/cursors.ts";
 import { deletePendingMigration, readPendingMigration } from "../sqlite/metadata/pending_migration.ts";
@@ -253,16 +255,22 @@ export class ResyncSteps {
     const gaps = await retryDatabase(() => published.findDoubtfulGaps(db, engine, accepted));
     if (doubtful.size + gaps.length === 0) return;
     const shapes = Array.from(doubtful.keys(), ({ shape }) => shape);
-    const tables = [...new Set([...shapes, ...gaps].map(({ table }) => table))].join(", ");
+    const tables = [...new Set([...shapes, ...gaps].map(({ table }) => table))];
     const stray = this.lost ? [] : await retryDatabase(() => published.findStray(db, engine, accepted, copy));
     const kept = await keepCopy(db);
     recordSetAside(place.folder, kept);
-    problems.recordEvent("oldChangesSetAside", { tables, kept });
+    problems.recordEvent("oldChangesSetAside", { tables: tables.join(", "), kept });
     await this.write((work) => {
       published.discardDoubtful(db, engine, accepted, work);
       for (const [name, seqs] of stray) if (seqs.length > 0) work.discardEntries(engine.mapping.logs.get(name)!, seqs);
     });
     published.gapEnds.clear();
+    const parents = new Set(tables.map(fold).filter((name) => engine.installed.captured.get(name)?.assignedKey));
+    const hasEntries = (name: string) => engine.mapping.logs.get(name)?.lowest() !== undefined;
+    const listReferences = () => readForeignKeys(db).filter(({ from, to }) => parents.has(to) && hasEntries(from));
+    for (const { from, columns } of await retryDatabase(listReferences)) {
+      problems.recordEvent("referencesUncertain", { table: from, column: columns.join(", "), kept });
+    }
   }
 }
 

@@ -169,6 +169,31 @@ for (const history of ["complete", "expired"]) {
   });
 }
 
+test("an old file reports its new references to the rows that it sets aside", async () => {
+  await using cluster = await DiskCluster.create(`
+    CREATE TABLE Note(id INTEGER PRIMARY KEY AUTOINCREMENT, text);
+    CREATE TABLE author(id INTEGER PRIMARY KEY AUTOINCREMENT);
+    CREATE TABLE tag(name TEXT PRIMARY KEY, note REFERENCES note);
+    CREATE TABLE task(name TEXT PRIMARY KEY, note REFERENCES note, author REFERENCES author)`);
+  const [server, device] = [await cluster.add(), await cluster.add()];
+  await device.publish("INSERT INTO author VALUES (1)");
+  await device.stop();
+  device.write("INSERT INTO note(text) VALUES ('old'); INSERT INTO tag SELECT 'old', id FROM note");
+  const restore = device.takeImage();
+  await device.start();
+  await cluster.expectRows("SELECT name FROM tag", ["old"]);
+  await device.stop();
+  await server.publish("DELETE FROM tag; DELETE FROM note");
+  cluster.expireHistory();
+  restore();
+  await device.start();
+  device.write("INSERT INTO task SELECT 'new', id, 1 FROM note");
+  await cluster.expectRows("SELECT name FROM task WHERE note NOT IN (SELECT id FROM note)", ["new"]);
+  const { table, column, kept } = device.findEvent("references_uncertain")!;
+  assert.deepEqual([table, column], ["task", "note"]);
+  assert.deepEqual(device.read("SELECT text FROM task JOIN note ON note.id = note", String(kept)), ["old"]);
+});
+
 test("an old file's edits of its pending inserts reach no other record", async () => {
   await using cluster = await DiskCluster.create(`
     CREATE TABLE note(id INTEGER PRIMARY KEY AUTOINCREMENT, text, state DEFAULT 'new');

@@ -25,6 +25,9 @@ function isReported(difference: string, reports: readonly Report[]): boolean {
   const [, child] = /^lost silently: post = \S+ of (\w+)/.exec(difference) ?? [];
   if (child) return has("orphans_adopted", child);
 
+  const [, referring, reference] = /^value changed: (\w+) .* has (\w+) = /.exec(difference) ?? [];
+  if (referring && find("references_uncertain", referring).some(({ column }) => column === reference)) return true;
+
   const [, filled] = /^(?:value changed|update lost): (\w+)/.exec(difference) ?? [];
   if (filled) return find("rows_do_not_fit", filled).some(({ isRestored }) => isRestored);
 
