@@ -218,6 +218,7 @@ function describeClone(clone: Database, excluded: NodeStatus["excluded"]) {
   return {
     cluster: readMetadata(clone, "cluster") ?? null,
     positions,
+    digests: shards.map((shard) => cursors.get(shard)?.digest ?? null),
     whole: positions.map((sequence, shard) => Math.max(sequence, ahead.get(shard)?.sequence ?? 0)),
     migrations: computeMigrationDigest(clone),
     settled: findInconsistency(clone) === undefined,

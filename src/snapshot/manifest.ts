@@ -52,6 +52,8 @@ export interface Manifest {
   readonly list: string;
   /** The last sequence that the node had applied on each shard. */
   readonly positions: readonly number[];
+  /** Identifies the messages at `positions`, whose sequences a takeover can use again. Absent in older snapshots. */
+  readonly digests?: readonly (string | null)[];
   /**
    * The sequence on each shard that covers the changes that were pending or partially applied during the copy. Replay
    * must continue at least this far. Absent in older snapshots, which are restored without replay.

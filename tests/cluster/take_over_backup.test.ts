@@ -3,7 +3,7 @@ import assert from "node:assert/strict";
 import { mkdirSync } from "node:fs";
 import { DatabaseSync } from "node:sqlite";
 import { joinNode, SEED_NODE_OPTIONS, waitUntilFormed } from "../harness/autocluster.ts";
-import { isolatedClusterTests, waitUntil } from "../harness/cluster.ts";
+import { isolatedClusterTests, type TestNode, waitForLog, waitUntil } from "../harness/cluster.ts";
 import { runProgram } from "../harness/process.ts";
 import { marmotCommand } from "../harness/runtime.ts";
 
@@ -16,22 +16,34 @@ test("a survivor that was behind the other brokers continues their backup", asyn
   await waitUntilFormed(cluster);
   const [store, restored] = [folder.file("store"), folder.file("restored.db")];
   const marmot = (...args: string[]) => runProgram([...marmotCommand(), ...args, "--store", store]);
-  const waitForBackup = (expected: string) =>
-    waitUntil(`a restore has only the note "${expected}"`, async () => {
-      if ((await marmot("restore", "--to", restored, "--force")).code !== 0) return false;
-      using db = new DatabaseSync(restored);
-      return db.prepare("SELECT group_concat(id) AS ids FROM note").get()!.ids === expected;
-    }, { nodes: cluster.nodes });
+  const restoreNotes = async () => {
+    const { code, stderr } = await marmot("restore", "--to", restored, "--force");
+    if (code !== 0) return stderr;
+    using db = new DatabaseSync(restored);
+    return db.prepare("SELECT group_concat(id) AS ids FROM note").get()!.ids;
+  };
+  const waitForBackup = (node: TestNode, expected: string) =>
+    waitUntil(`a restore has only the note "${expected}"`, async () => await restoreNotes() === expected, {
+      nodes: [node],
+    }).catch(async (cause) => {
+      throw new Error(`The restore returns: ${await restoreNotes()}`, { cause });
+    });
   await Promise.all([a.stop(), c.stop()]);
   mkdirSync(store);
   await a.start("--store", store);
-  await a.app.run("INSERT INTO note VALUES ('lost', '')");
-  await waitForBackup("lost");
+  // The archive must end beyond the sequences that the survivor will use again.
+  await waitForLog(a, /snapshot stored.* store=\S+\/store /);
+  for (const id of ["first", "second", "third", "lost"]) {
+    await a.app.run("DELETE FROM note");
+    await a.app.run(`INSERT INTO note VALUES ('${id}', '')`);
+    await cluster.settled({ nodes: [a] });
+  }
+  await waitForBackup(a, "lost");
   await Promise.all([a.kill(), b.kill()]);
 
   await c.app.run("INSERT INTO note VALUES ('pending', '')");
   const { stdout, stderr } = await marmot("cluster", "take-over", c.path, "--force");
   assert.match(stdout, /the backup goes further/, stderr);
   await c.start("--store", store);
-  await waitForBackup("pending");
+  await waitForBackup(c, "pending");
 });

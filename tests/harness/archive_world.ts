@@ -62,6 +62,9 @@ export class ArchiveWorld {
       time,
       cluster,
       positions,
+      digests: await Promise.all(
+        positions.map(async (sequence, shard) => (await this.streams[shard]?.identity(sequence))?.digest ?? null),
+      ),
       whole: positions.map((one) => one + pending),
     };
     const details = {

@@ -4,7 +4,11 @@ import { readdirSync, readFileSync, rmSync, statSync, utimesSync, writeFileSync 
 import { test } from "node:test";
 import { Archive } from "../../../src/parts/backup/archive/archive.ts";
 import { removeSnapshot } from "../../../src/snapshot/manifest.ts";
-import { findRecoveryPoint, listRecoveryRanges } from "../../../src/parts/backup/restore/recovery_points.ts";
+import {
+  findRecoveryPoint,
+  listRecoveryRanges,
+  readArchivedMessages,
+} from "../../../src/parts/backup/restore/recovery_points.ts";
 import { computePosition, encodeSegment, type Position } from "../../../src/parts/backup/archive/segment.ts";
 import type { Store } from "../../../src/core/store_interface.ts";
 import { FilesystemStore } from "../../../src/snapshot/filesystem_store.ts";
@@ -273,5 +277,34 @@ test("restores the idle time before the streams were reinitialized, unless the a
     await assert.rejects(world.readUntil(end.time + 1), /are missing/);
     const [range] = await listRecoveryRanges(world.store, SIGNAL);
     assert.equal(Date.parse(range!.to) === end.time, isComplete);
+  }
+});
+
+test("restores the history of a broker that took over with fewer messages than the backup has", async () => {
+  const counts = [0, 1, 2];
+  const cases = counts.flatMap((lost) => [1, 2, 3].flatMap((own) => counts.map((later) => ({ lost, own, later }))));
+  for (const { lost, own, later } of cases) {
+    await using folder = await tempFolder();
+    const world = new ArchiveWorld(folder);
+    const publish = (count: number) => Array.from({ length: count }, () => world.publish(0));
+    publish(2 + lost);
+    await world.snapshot();
+    await world.archiveSegments([0]);
+    const lostAt = world.now;
+    // The survivor has only two messages, and uses the following sequences again.
+    world.streams[0]!.messages.length = 2;
+    publish(own);
+    const id = await world.snapshot();
+    publish(later);
+    await world.run(30);
+
+    const label = JSON.stringify({ lost, own, later });
+    const { snapshot, messages } = await findRecoveryPoint(world.store, {}, SIGNAL);
+    assert.deepEqual([snapshot.id, messages?.to ?? snapshot.positions], [id, world.positions], label);
+    const from = snapshot.positions.map((sequence) => ({ sequence, digest: null }));
+    const replayed = messages === undefined ? [] : await Array.fromAsync(readArchivedMessages(messages, from));
+    const expected = world.streams[0]!.messages.slice(2 + own);
+    assert.deepEqual(replayed.flat().map(({ message }) => message.time), expected.map(({ time }) => time), label);
+    if (lost > 0) assert.deepEqual(await world.readUntil(lostAt), [3 + lost, 0], label);
   }
 });

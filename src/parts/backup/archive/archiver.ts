@@ -25,6 +25,7 @@ import { mergeStreams } from "./merge_streams.ts";
 import {
   type ArchiveEntry,
   computePosition,
+  isAtOrAfter,
   isAtOrBefore,
   labelEntry,
   MAX_SKEW_MS,
@@ -429,10 +430,12 @@ class Archiver {
         return { positions: to, time: chain![index]!.until };
       }
     }
-    for (const { id, positions, time } of manifests) {
-      const start = positions.map((sequence) => ({ sequence, digest: null }));
+    for (const { id, positions, digests, time } of manifests) {
+      const start = positions.map((sequence, shard) => ({ sequence, digest: digests?.[shard] ?? null }));
       if (start.length !== this.streams.length || !await this.streamsContinueFrom(start)) continue;
-      const identified = await Promise.all(start.map((position, shard) => this.addDigest(position, shard)));
+      // A restore follows an abandoned chain until a newer one exists, so the first segment must not wait for a write.
+      const overlaps = end !== undefined && isAtOrAfter(end.segment.to, positions);
+      const identified = await Promise.all(positions.map((last, shard) => this.findStart(shard, last, overlaps)));
       return { positions: identified, time: Date.parse(time), snapshot: id };
     }
     return undefined;
@@ -451,7 +454,9 @@ class Archiver {
     return undefined;
   }
 
-  private async addDigest({ sequence }: Position, shard: number): Promise<Position> {
+  /** A chain starts after its snapshot's last message. An overlapping one includes it, if the stream still has it. */
+  private async findStart(shard: number, last: number, overlaps: boolean): Promise<Position> {
+    const sequence = overlaps && await this.streams[shard]!.identity(last) !== undefined ? last - 1 : last;
     return { sequence, digest: (await this.streams[shard]!.identity(sequence))?.digest ?? null };
   }
 
