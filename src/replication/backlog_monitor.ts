@@ -1,5 +1,6 @@
 /** Reports a problem while the node is connected but its backlog does not advance. */
 import { sleepUnlessAborted } from "../core/async.ts";
+import { sum } from "../core/numbers.ts";
 import type { ChangeStream, StreamState } from "../core/change_stream_interface.ts";
 import { errorMessage } from "../core/errors.ts";
 import { type Condition, msSince, type Problems } from "../core/problems.ts";
@@ -87,8 +88,4 @@ export class BacklogMonitor {
     this.scannedWhenEmpty = scanned;
     return false;
   }
-}
-
-function sum(numbers: readonly number[]): number {
-  return numbers.reduce((total, number) => total + number, 0);
 }

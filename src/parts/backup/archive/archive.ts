@@ -3,6 +3,7 @@
  * after each gap.
  */
 import { encodeJson } from "../../../wire/bytes.ts";
+import { sum } from "../../../core/numbers.ts";
 import type { Store } from "../../../core/store_interface.ts";
 import {
   buildSegmentName,
@@ -110,9 +111,8 @@ export class Archive {
 
   /** Returns the index of the first segment needed to replay from `sequences`, or -1 if the chain starts later. */
   async findStartIndex(chain: SegmentChain, sequences: readonly number[]): Promise<number> {
-    const sum = sequences.reduce((sum, sequence) => sum + sequence, 0);
     // With several shards, the sum is only an upper bound for the index, so check each shard.
-    for (let index = chain.findLastIndex(({ first }) => first <= sum); index >= 0; index--) {
+    for (let index = chain.findLastIndex(({ first }) => first <= sum(sequences)); index >= 0; index--) {
       const { from } = await this.read(chain[index]!);
       if (from.every(({ sequence }, shard) => sequence <= (sequences[shard] ?? 0))) return index;
     }

@@ -1,5 +1,6 @@
 /** Finds the recovery points in a store: its snapshots, and every time reachable by replaying the archive onto one. */
 import { EXIT, MarmotError } from "../../../core/errors.ts";
+import { sum } from "../../../core/numbers.ts";
 import { formatTime, SHORT_ID_LENGTH } from "../../../core/format.ts";
 import type { Store } from "../../../core/store_interface.ts";
 import { Archive, isDamaged, type SegmentChain, SegmentDamagedError, SegmentMissingError } from "../archive/archive.ts";
@@ -145,10 +146,6 @@ function describeCandidates(points: readonly RecoveryPoint[], prefix: string): s
   );
   return "that time is ambiguous, because a clock was wrong while the backup was written. The candidates are, " +
     `oldest first:\n${lines.join("")}Repeat the command with one of them. To inspect it first, restore it with --to`;
-}
-
-function sum(sequences: readonly number[]): number {
-  return sequences.reduce((total, sequence) => total + sequence, 0);
 }
 
 /** Lists the clusters, each in the form "3fa94c21 (my.db, latest snapshot 2026-01-31T12:00:05.000Z)". */
