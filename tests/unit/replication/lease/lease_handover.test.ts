@@ -3,6 +3,8 @@ import assert from "node:assert/strict";
 import { DatabaseSync } from "node:sqlite";
 import { test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
+import { NODES_KEY } from "../../../../src/cluster/status_poll.ts";
+import { VERSION_5_FEATURE } from "../../../../src/cluster/node_report.ts";
 import type { Registry } from "../../../../src/core/broker_interface.ts";
 import type { Clock } from "../../../../src/core/runtime_interface.ts";
 import { startNode } from "../../../../src/node/node.ts";
@@ -19,11 +21,13 @@ const HOLD_LIMIT_MS = 10_000;
 const REQUEST = { use: "request" } as const;
 
 /** Starts two nodes on a fast clock that stands still while the process is busy. Schema notifications are lost. */
-async function startPair({ schemaMode = "local", inspectsLocks = true } = {}) {
+async function startPair({ schemaMode = "local", inspectsLocks = true, hasOldNode = false } = {}) {
   await using stack = new AsyncDisposableStack();
   const folder = stack.use(await tempFolder());
   const [stream, store, counts] = [new MemoryStream("changes-1"), new MemoryKeyValueStore(), { schemaReads: 0 }];
   store.values.set(SCHEMA_MODE_KEY.name, schemaMode);
+  const oldNode = { id: "old", name: "old", version: "0.6.0", features: [VERSION_5_FEATURE], cursors: [], stops: [] };
+  if (hasOldNode) store.values.set(NODES_KEY.name, JSON.stringify([{ ...oldNode, time: new Date().toISOString() }]));
   let now = 0;
   stack.adopt(setInterval(() => now += TICK_MS, 3), clearInterval);
   const clock: Clock = {
@@ -33,15 +37,21 @@ async function startPair({ schemaMode = "local", inspectsLocks = true } = {}) {
       do await systemClock.sleep(1, signal); while (now < end);
     },
   };
-  const registry: Partial<Registry> = {
-    change(key, update) {
-      if (key === SCHEMA_KEY.name) counts.schemaReads++;
-      return Promise.resolve(store.change(key, update));
-    },
-    readWatched: (key) => Promise.resolve(store.values.get(key)),
-    onChange: (key, listener) => key === SCHEMA_KEY.name ? () => {} : store.listen(key, listener),
-  };
   const start = async (name: string) => {
+    // Without notifications, a node's watched copy of the schema changes only when it reads the registry.
+    let schema = store.values.get(SCHEMA_KEY.name);
+    const registry: Partial<Registry> = {
+      change(key, update) {
+        const value = store.change(key, update);
+        if (key === SCHEMA_KEY.name) {
+          counts.schemaReads++;
+          schema = value;
+        }
+        return Promise.resolve(value);
+      },
+      readWatched: (key) => Promise.resolve(key === SCHEMA_KEY.name ? schema : store.values.get(key)),
+      onChange: (key, listener) => key === SCHEMA_KEY.name ? () => {} : store.listen(key, listener),
+    };
     const app = stack.adopt(new DatabaseSync(folder.file(name)), (db) => db.close());
     app.exec(`PRAGMA journal_mode = WAL; CREATE TABLE t(id INT PRIMARY KEY, v);
       CREATE TABLE schema_migrations(version TEXT PRIMARY KEY)`);
@@ -101,29 +111,32 @@ test("a transaction that a command leaves open does not block other nodes foreve
   await failed;
 });
 
-test("a request sees an earlier request's migration, and other handovers do not read the schema", async () => {
-  await using pair = await startPair({ schemaMode: "replicated" });
-  const { a, b, counts } = pair;
-  const takeTurns = async () => {
-    for (const { lease } of [a, b, a, b]) await (await lease.acquire(REQUEST)).release();
-  };
-  const migrations = [
-    ["CREATE UNIQUE INDEX one ON t(v)", "SELECT count(*) FROM sqlite_schema WHERE name = 'one'"],
-    ["PRAGMA user_version = 1", "PRAGMA user_version"],
-    ["INSERT INTO schema_migrations VALUES ('1')", "SELECT count(*) FROM schema_migrations"],
-  ] as const;
-  for (const [migration, query] of migrations) {
-    await takeTurns();
-    const before = counts.schemaReads;
-    await takeTurns();
-    assert.equal(counts.schemaReads, before);
-    const hold = await a.lease.acquire(REQUEST);
-    a.app.exec(migration);
-    const [, next] = await Promise.all([hold.release(), b.lease.acquire(REQUEST)]);
-    assert.equal(b.read(query), 1, migration);
-    await next.release();
-  }
-});
+// While an old node is a member, migrations travel through the registry instead of the stream.
+for (const hasOldNode of [false, true]) {
+  test(`a request sees an earlier migration in the ${hasOldNode ? "registry" : "stream"}, and other handovers do not read the schema`, async () => {
+    await using pair = await startPair({ schemaMode: "replicated", hasOldNode });
+    const { a, b, counts } = pair;
+    const takeTurns = async () => {
+      for (const { lease } of [a, b, a, b]) await (await lease.acquire(REQUEST)).release();
+    };
+    const migrations = [
+      ["CREATE UNIQUE INDEX one ON t(v)", "SELECT count(*) FROM sqlite_schema WHERE name = 'one'"],
+      ["PRAGMA user_version = 1", "PRAGMA user_version"],
+      ["INSERT INTO schema_migrations VALUES ('1')", "SELECT count(*) FROM schema_migrations"],
+    ] as const;
+    for (const [migration, query] of migrations) {
+      await takeTurns();
+      const before = counts.schemaReads;
+      await takeTurns();
+      assert.equal(counts.schemaReads, before);
+      const hold = await a.lease.acquire(REQUEST);
+      a.app.exec(migration);
+      const [, next] = await Promise.all([hold.release(), b.lease.acquire(REQUEST)]);
+      assert.equal(b.read(query), 1, migration);
+      await next.release();
+    }
+  });
+}
 
 for (const isRunning of [true, false]) {
   test(`a locked holder loses the lease after a reconnection ${isRunning ? "at the hold limit" : "if it is idle"}`, async () => {
