@@ -18,6 +18,7 @@ import {
 import { join } from "node:path";
 import { App } from "../harness/app.ts";
 import { type Cluster, clusterTests, type TestNode, waitUntil } from "../harness/cluster.ts";
+import { runInProcess } from "../harness/command.ts";
 import { type ProgramResult, runProgram } from "../harness/process.ts";
 import { marmotCommand } from "../harness/runtime.ts";
 import { soakOnly } from "../harness/soak.ts";
@@ -65,10 +66,10 @@ async function assertFails(running: Promise<ProgramResult>, code: number, reason
 }
 
 /** Creates a store that contains one snapshot of node a, and returns its path. */
-async function createStoreWithSnapshot({ a, folder }: Cluster, name: string): Promise<string> {
+async function createStoreWithSnapshot({ a, folder }: Cluster, name: string, run = runInProcess): Promise<string> {
   const store = folder.file(name);
   mkdirSync(store);
-  await assertSucceeds(marmot("snapshot", "--db-path", a.path, "--store", store));
+  await assertSucceeds(run("snapshot", "--db-path", a.path, "--store", store));
   return store;
 }
 
@@ -76,7 +77,7 @@ const findSnapshotId = (store: string) => readdirSync(join(store, "pieces"))[0]!
 
 test("restores the schema and the rows of every table that is not excluded", async (cluster) => {
   const { a, folder } = cluster;
-  const store = await createStoreWithSnapshot(cluster, "whole");
+  const store = await createStoreWithSnapshot(cluster, "whole", marmot);
   const to = folder.file("restored.db");
   const output = await assertSucceeds(marmot("restore", "--store", store, "--to", to));
   assert.match(output, /not replicated and are empty in the snapshot: cache_page\n/);
@@ -101,21 +102,24 @@ test("lists snapshots and selects one by time or ID", async (cluster) => {
   const store = await createStoreWithSnapshot(cluster, "several");
   const between = new Date().toISOString();
   await a.app.run("INSERT INTO page(title) VALUES ('later')");
-  await assertSucceeds(marmot("snapshot", "--db-path", a.path, "--store", store));
-  const { snapshots } = JSON.parse(await assertSucceeds(marmot("snapshots", "--store", store, "--json")));
+  await assertSucceeds(runInProcess("snapshot", "--db-path", a.path, "--store", store));
+  const { snapshots } = JSON.parse(await assertSucceeds(runInProcess("snapshots", "--store", store, "--json")));
   assert.equal(snapshots.length, 2);
   const [first, second] = snapshots.map(({ id }: { id: string }) => id);
-  const listed = (await assertSucceeds(marmot("snapshots", "--store", store))).trim().split("\n");
+  const listed = (await assertSucceeds(runInProcess("snapshots", "--store", store))).trim().split("\n");
   assert.deepEqual(listed.map((line) => line.split("  ").slice(0, 2)), [[first, "a.db"], [second, "a.db"]]);
   const selectSnapshot = async (...args: string[]) =>
     /\((\S+)\)/.exec(
-      await assertSucceeds(marmot("restore", "--store", store, "--to", folder.file("no.db"), "--dry-run", ...args)),
+      await assertSucceeds(
+        runInProcess("restore", "--store", store, "--to", folder.file("no.db"), "--dry-run", ...args),
+      ),
     );
   assert.equal((await selectSnapshot())?.[1], second);
   assert.equal((await selectSnapshot("--at", between))?.[1], first);
   assert.equal((await selectSnapshot("--snapshot", first))?.[1], first);
   assert.equal(existsSync(folder.file("no.db")), false);
-  const restore = (...args: string[]) => marmot("restore", "--store", store, "--to", folder.file("no.db"), ...args);
+  const restore = (...args: string[]) =>
+    runInProcess("restore", "--store", store, "--to", folder.file("no.db"), ...args);
   await assertFails(
     restore("--at", "2001-01-01"),
     EXIT_REFUSED,
@@ -130,7 +134,7 @@ test("rejects a snapshot with a damaged or missing chunk and leaves no files beh
   const to = cluster.folder.file("damaged.db");
   const chunkPath = join(store, "pieces", findSnapshotId(store), "000000");
   const original = readFileSync(chunkPath);
-  const restore = () => marmot("restore", "--store", store, "--to", to);
+  const restore = () => runInProcess("restore", "--store", store, "--to", to);
   for (const offset of [0, 9, original.length >> 1, original.length - 1]) {
     // Invert several bytes, because flipping a single bit may not change the decompressed content.
     const damaged = original.map((byte, at) => at >= offset && at < offset + DAMAGED_BYTES ? ~byte : byte);
@@ -153,11 +157,11 @@ test(
     const id = findSnapshotId(store);
     const manifest = join(store, "snapshots", `${id}.json`);
     writeFileSync(join(store, "snapshots", "20990101t000000000z-aaaaaa.json"), "{");
-    const listed = await assertSucceeds(marmot("snapshots", "--store", store));
+    const listed = await assertSucceeds(runInProcess("snapshots", "--store", store));
     assert.match(listed, new RegExp(`^${id}.*\\n.*20990101t000000000z-aaaaaa.json cannot be read: it is damaged`));
-    await assertSucceeds(marmot("restore", "--store", store, "--to", cluster.folder.file("other.db")));
+    await assertSucceeds(runInProcess("restore", "--store", store, "--to", cluster.folder.file("other.db")));
     rmSync(manifest);
-    const restore = marmot("restore", "--store", store, "--to", cluster.folder.file("none.db"));
+    const restore = runInProcess("restore", "--store", store, "--to", cluster.folder.file("none.db"));
     await assertFails(restore, EXIT_REFUSED, /there is no snapshot/);
   },
 );
@@ -249,7 +253,7 @@ result = i`);
     "writes have started",
     async () => await a.app.value("SELECT amount FROM account WHERE id = 1") !== 500,
   );
-  const store = await createStoreWithSnapshot(cluster, "moment");
+  const store = await createStoreWithSnapshot(cluster, "moment", marmot);
   writeFileSync(ended, "");
   await writing;
   await assertSucceeds(marmot("restore", "--store", store, "--to", folder.file("moment.db")));
@@ -340,16 +344,17 @@ test("an encrypted store cannot be read without its passphrase", async (cluster)
   const at = (...args: string[]) => marmot(...args, "--store", store);
   const correctPassphrase = ["--store-passphrase-file", folder.file("right")];
   await assertSucceeds(at("snapshot", "--db-path", a.path, ...correctPassphrase));
-  await assertFails(at("snapshots"), EXIT_REFUSED, /it is encrypted. Specify --store-passphrase-file/);
+  const list = (...args: string[]) => runInProcess("snapshots", "--store", store, ...args);
+  await assertFails(list(), EXIT_REFUSED, /it is encrypted. Specify --store-passphrase-file/);
   const wrongPassphrase = ["--store-passphrase-file", folder.file("wrong")];
-  await assertFails(at("snapshots", ...wrongPassphrase), EXIT_REFUSED, /the passphrase is incorrect/);
+  await assertFails(list(...wrongPassphrase), EXIT_REFUSED, /the passphrase is incorrect/);
   await assertSucceeds(at("restore", "--to", folder.file("sealed.db"), ...correctPassphrase));
   await using app = await App.start(folder.file("sealed.db"));
   assert.deepEqual(await app.dump(["page"]), await a.app.dump(["page"]));
   const manifest = readFileSync(join(store, "snapshots", readdirSync(join(store, "snapshots"))[0]!));
   assert.equal(manifest.includes("page"), false);
   await assertFails(
-    marmot("snapshots", "--store", await createStoreWithSnapshot(cluster, "open"), ...correctPassphrase),
+    runInProcess("snapshots", "--store", await createStoreWithSnapshot(cluster, "open"), ...correctPassphrase),
     EXIT_REFUSED,
     /contains unencrypted snapshots/,
   );
@@ -357,7 +362,7 @@ test("an encrypted store cannot be read without its passphrase", async (cluster)
 
 test("reports a missing, unspecified or invalid store and leaves no temporary files", async ({ a, folder }) => {
   const missing = folder.file("missing");
-  const snapshot = (...args: string[]) => marmot("snapshot", "--db-path", a.path, ...args);
+  const snapshot = (...args: string[]) => runInProcess("snapshot", "--db-path", a.path, ...args);
   await assertFails(
     snapshot("--store", missing),
     EXIT_FAILURE,
@@ -365,6 +370,6 @@ test("reports a missing, unspecified or invalid store and leaves no temporary fi
   );
   await assertFails(snapshot(), EXIT_USAGE, /no store is configured/);
   await assertFails(snapshot("--store", "ftp://host/x"), EXIT_USAGE, /expected a directory, s3/);
-  await assertFails(marmot("restore", "--store", missing), EXIT_USAGE, /Use --to FILE/);
+  await assertFails(runInProcess("restore", "--store", missing), EXIT_USAGE, /Use --to FILE/);
   assert.deepEqual(readdirSync(a.folder).filter((name) => name.startsWith("snapshot-")), []);
 });

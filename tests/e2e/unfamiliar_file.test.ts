@@ -8,6 +8,7 @@ import { removeDatabase } from "../../src/state/data_directory.ts";
 import { App } from "../harness/app.ts";
 import { joinNode } from "../harness/autocluster.ts";
 import { type Cluster, isolatedClusterTests, type TestNode, waitForLog, waitUntil } from "../harness/cluster.ts";
+import { runInProcess } from "../harness/command.ts";
 import { runProgram } from "../harness/process.ts";
 import { marmotCommand } from "../harness/runtime.ts";
 import { soakOnly } from "../harness/soak.ts";
@@ -21,16 +22,17 @@ const pairTest = isolatedClusterTests({ prepare: SCHEMA, args: ["--exclude", "lo
 
 const write = ({ app }: TestNode, body: string) => app.run("INSERT INTO note(body) VALUES (?)", body);
 const readNotes = async (app: App) => (await app.run("SELECT body FROM note ORDER BY body")).flat();
+const runAsProcess = (...args: string[]) => runProgram([...marmotCommand(), ...args]);
 
-async function marmot(command: string, { path }: TestNode): Promise<string> {
-  const { code, stdout, stderr } = await runProgram([...marmotCommand(), command, path]);
+async function marmot(command: string, { path }: TestNode, run = runAsProcess): Promise<string> {
+  const { code, stdout, stderr } = await run(command, path);
   assert.equal(code, 0, stderr);
   return stdout + stderr;
 }
 
 async function clean(node: TestNode): Promise<string> {
   await node.stop();
-  return await marmot("cleanup", node);
+  return await marmot("cleanup", node, runInProcess);
 }
 
 async function expectRefusal({ path, args }: TestNode): Promise<string> {
@@ -164,7 +166,10 @@ loneTest("a lone node reports a replaced file, and accepts it after a cleanup", 
   await write(a, "old");
   await expectNotes(cluster, ["old"]);
   await restore(a, await createImport(cluster));
-  await waitUntil("status shows the problem", async () => /no other node has a copy/.test(await marmot("status", a)));
+  await waitUntil(
+    "status shows the problem",
+    async () => /no other node has a copy/.test(await marmot("status", a, runInProcess)),
+  );
   await clean(a);
   await a.start();
   await expectNotes(cluster, ["imported"]);
