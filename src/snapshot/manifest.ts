@@ -202,7 +202,7 @@ function manifestName(id: string): string {
 }
 
 /** Parses JSON. Returns undefined if the data is invalid. */
-function decodeJson<T>(data: Uint8Array): T | undefined {
+export function decodeJson<T>(data: Uint8Array): T | undefined {
   return unlessFailing(() => JSON.parse(new TextDecoder().decode(data)));
 }
 

@@ -58,7 +58,7 @@ export class BackupTasks {
       replacedBroker: readLastTakeover(resolveDatabasePaths(node.site.main).folder),
       clusterId: () => readDatabaseClusterId(node.dbPath) ?? "unknown",
       nodeId: () => node.status().id,
-      onTakeover: () => requestSnapshot(broker.registry),
+      onTakeover: () => requestSnapshot(broker.registry, { isUrgent: true }),
     });
     this.monitor = new TableMonitor(this.store, { ...node, stoppingSince: this.stoppingSince });
   }

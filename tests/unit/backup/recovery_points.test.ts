@@ -305,6 +305,29 @@ test("restores the history of a broker that took over with fewer messages than t
     const replayed = messages === undefined ? [] : await Array.fromAsync(readArchivedMessages(messages, from));
     const expected = world.streams[0]!.messages.slice(2 + own);
     assert.deepEqual(replayed.flat().map(({ message }) => message.time), expected.map(({ time }) => time), label);
-    if (lost > 0) assert.deepEqual(await world.readUntil(lostAt), [3 + lost, 0], label);
+    assert.deepEqual(await world.readUntil(lostAt), [3 + lost, 0], label);
+  }
+});
+
+test("keeps the abandoned history restorable, and continues after a takeover with a new snapshot", async () => {
+  for (const own of [1, 2, 3, 4]) {
+    await using folder = await tempFolder();
+    const world = new ArchiveWorld(folder);
+    world.publish(0);
+    const shared = await world.snapshot();
+    world.registryEntries.set("snapshots", JSON.stringify({ id: shared, time: world.now, positions: world.positions }));
+    await world.archiveSegments([0, 0]);
+    await world.snapshot();
+    await world.archiveSegments([0]);
+    const lost = world.streams[0]!.messages.splice(1);
+    await world.archiveSegments(Array(own).fill(0));
+    assert.equal(JSON.parse(world.registryEntries.get("snapshots")!).isUrgent, true);
+
+    const id = await world.snapshot();
+    await world.archiveSegments([0]);
+    assert.equal((await findRecoveryPoint(world.store, {}, SIGNAL)).snapshot.id, id);
+    assert.deepEqual(await world.readUntil(), world.positions);
+    for (const { time, sequence } of lost) assert.deepEqual(await world.readUntil(time), [sequence, 0]);
+    await assert.rejects(world.readUntil(lost.at(-1)!.time + 1), /the changes between \S+ and \S+ are missing/);
   }
 });

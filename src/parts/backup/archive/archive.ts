@@ -2,6 +2,7 @@
  * Reads, writes and merges a cluster's archive segments. Consecutive segments form a chain, and a new chain starts
  * after each gap.
  */
+import { decodeJson } from "../../../snapshot/manifest.ts";
 import { encodeJson } from "../../../wire/bytes.ts";
 import { sum } from "../../../core/numbers.ts";
 import type { Store } from "../../../core/store_interface.ts";
@@ -36,6 +37,10 @@ class SegmentTooNewError extends SegmentDamagedError {}
 /** Returns whether the error indicates actual damage, as opposed to a newer format. */
 export function isDamaged(error: unknown): error is SegmentDamagedError {
   return error instanceof SegmentDamagedError && !(error instanceof SegmentTooNewError);
+}
+
+export function unlessDamaged<T>(reading: Promise<T>): Promise<T | undefined> {
+  return reading.catch((error) => isDamaged(error) ? undefined : Promise.reject(error));
 }
 
 export class Archive {
@@ -79,11 +84,8 @@ export class Archive {
     chain: SegmentChain,
   ): Promise<{ readonly index: number; readonly segment: Segment } | undefined> {
     for (let index = chain.length - 1; index >= 0; index--) {
-      try {
-        return { index, segment: await this.read(chain[index]!) };
-      } catch (error) {
-        if (!isDamaged(error)) throw error;
-      }
+      const segment = await unlessDamaged(this.read(chain[index]!));
+      if (segment !== undefined) return { index, segment };
     }
     return undefined;
   }
@@ -173,14 +175,10 @@ export class Archive {
   private async readWatermarks(name: string): Promise<Watermark[]> {
     const data = await this.store.get(name, this.signal);
     if (data === undefined) return [];
-    try {
-      const watermarks: Watermark[] = [JSON.parse(new TextDecoder().decode(data))].flat();
-      return watermarks.filter(({ time, positions }) =>
-        Array.isArray(positions) && [time, ...positions].every(Number.isFinite)
-      );
-    } catch {
-      return [];
-    }
+    const watermarks = [decodeJson<Watermark | Watermark[]>(data) ?? []].flat();
+    return watermarks.filter((one) =>
+      Array.isArray(one?.positions) && [one.time, ...one.positions].every(Number.isFinite)
+    );
   }
 
   private segmentPath(name: string): string {

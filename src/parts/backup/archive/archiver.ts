@@ -12,7 +12,7 @@ import { supportsKeys } from "../../../core/registry_client.ts";
 import { type Claim, TaskLease } from "../../../core/task_lease.ts";
 import { BackupProblem } from "../snapshot/backup_problem.ts";
 import { type ArchivedStream, markBrokerErrors } from "./archived_stream.ts";
-import { Archive, isDamaged, type SegmentChain } from "./archive.ts";
+import { Archive, type SegmentChain, unlessDamaged } from "./archive.ts";
 import { requestSnapshot, type SnapshotContext } from "../../../snapshot/scheduler.ts";
 import {
   hasSnapshot,
@@ -309,12 +309,8 @@ class Archiver {
     const chains = await this.archive.listChains();
     const unused: SegmentChain[] = [];
     for (const chain of chains) {
-      try {
-        unused.push(await this.findUnusedSegments(chain, chain === chains.at(-1), manifests));
-      } catch (error) {
-        // Keep a damaged chain, since its range is unknown, and continue with the other chains.
-        if (!isDamaged(error)) throw error;
-      }
+      // Keep a damaged chain, since its range is unknown, and continue with the other chains.
+      unused.push(await unlessDamaged(this.findUnusedSegments(chain, chain === chains.at(-1), manifests)) ?? []);
     }
     this.unused = unused.flat();
     const unusedNames = new Set(this.unused.map(({ name }) => name));
@@ -413,7 +409,7 @@ class Archiver {
 
   /**
    * Finds the end of the newest usable chain. Failing that, starts a new chain at the oldest snapshot that the streams
-   * still cover.
+   * still cover. A chain is abandoned if the streams have gone back before its end, as after a takeover.
    */
   private async findEnd(): Promise<Archiver["end"]> {
     [this.chain, this.damaged] = [[], []];
@@ -430,14 +426,19 @@ class Archiver {
         return { positions: to, time: chain![index]!.until };
       }
     }
-    for (const { id, positions, digests, time } of manifests) {
+    let isAbandoned = false;
+    for (const { id, positions, digests, time, followsGap } of manifests) {
       const start = positions.map((sequence, shard) => ({ sequence, digest: digests?.[shard] ?? null }));
       if (start.length !== this.streams.length || !await this.streamsContinueFrom(start)) continue;
-      // A restore follows an abandoned chain until a newer one exists, so the first segment must not wait for a write.
-      const overlaps = end !== undefined && isAtOrAfter(end.segment.to, positions);
-      const identified = await Promise.all(positions.map((last, shard) => this.findStart(shard, last, overlaps)));
+      isAbandoned = end !== undefined && isAtOrAfter(end.segment.to, positions);
+      // A start during the abandoned chain would hide that chain. The requested snapshot counts even with a wrong date.
+      const isRequested = followsGap && id === manifests.at(-1)!.id;
+      if (isAbandoned && !isRequested && Date.parse(time) <= chain!.at(-1)!.until) continue;
+      // A restore follows the abandoned chain until a newer one exists, so the first segment must not wait for a write.
+      const identified = await Promise.all(positions.map((last, shard) => this.findStart(shard, last, isAbandoned)));
       return { positions: identified, time: Date.parse(time), snapshot: id };
     }
+    if (isAbandoned) await requestSnapshot(this.broker.registry, { isUrgent: true });
     return undefined;
   }
 
@@ -445,9 +446,7 @@ class Archiver {
   private async findUsableChain(manifests: readonly Manifest[]): Promise<SegmentChain | undefined> {
     const chains = manifests.length === 0 ? [] : await this.archive.listChains();
     for (const chain of chains.toReversed()) {
-      const from = await this.archive.read(chain[0]!).then((segment) => segment.from, (error) => {
-        if (!isDamaged(error)) throw error;
-      });
+      const from = (await unlessDamaged(this.archive.read(chain[0]!)))?.from;
       if (from === undefined || manifests.some(({ positions }) => isAtOrBefore(from, positions))) return chain;
       if (chain === chains.at(-1)) this.context.problems.recordEvent("archiveDisconnected", { name: chain[0]!.name });
     }

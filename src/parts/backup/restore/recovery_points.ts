@@ -3,7 +3,14 @@ import { EXIT, MarmotError } from "../../../core/errors.ts";
 import { sum } from "../../../core/numbers.ts";
 import { formatTime, SHORT_ID_LENGTH } from "../../../core/format.ts";
 import type { Store } from "../../../core/store_interface.ts";
-import { Archive, isDamaged, type SegmentChain, SegmentDamagedError, SegmentMissingError } from "../archive/archive.ts";
+import {
+  Archive,
+  isDamaged,
+  type SegmentChain,
+  SegmentDamagedError,
+  SegmentMissingError,
+  unlessDamaged,
+} from "../archive/archive.ts";
 import { type Manifest, readManifests, type SiteMark } from "../../../snapshot/manifest.ts";
 import {
   type ArchiveEntry,
@@ -183,7 +190,7 @@ export async function readSiteMarks({ snapshot, messages }: RecoveryPoint, count
     const marks = names.length < count ? [snapshot.mark] : [];
     for (const name of names) {
       // The replay reports a damaged segment if it needs it.
-      const segment = await archive.read(name).catch((error) => isDamaged(error) ? undefined : Promise.reject(error));
+      const segment = await unlessDamaged(archive.read(name));
       marks.push(segment?.mark);
     }
     return marks.filter((mark) => mark !== undefined);
@@ -442,11 +449,7 @@ export async function listRecoveryRanges(store: Store, signal: AbortSignal): Pro
       const chains = await archive.listChains();
       const search = new RecoveryPointSearch(archive, chains, clusterManifests);
       // Omit damaged chains, which cannot be restored.
-      const unlessDamaged = (error: unknown) => {
-        if (!isDamaged(error)) throw error;
-        return undefined;
-      };
-      const startTimes = await Promise.all(chains.map((chain) => search.findEarliestTime(chain).catch(unlessDamaged)));
+      const startTimes = await Promise.all(chains.map((chain) => unlessDamaged(search.findEarliestTime(chain))));
       const endTimes = await Promise.all(chains.map(async (chain, index) => {
         if (startTimes[index] === undefined) return 0;
         const { positions, time } = await search.readEnd(chain);
