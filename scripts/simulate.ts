@@ -25,8 +25,8 @@ const MAX_LIMIT_SHARE = 0.01;
 const PROGRESS_INTERVAL_MS = 10_000;
 /** Each mutant must be detected within this number of seeds. */
 const MUTANT_SEEDS = 2_000;
-/** A saved run is marked if these paths have uncommitted changes. */
-const TESTED_PATHS = ["src", "tests/harness/simulation"];
+/** A saved run is marked if these paths have uncommitted changes. The known seeds only shorten the search. */
+const TESTED_PATHS = ["src", "tests/harness/simulation", ":!tests/harness/simulation/mutant_seeds.json"];
 
 const USAGE = `Runs random histories on simulated clusters and checks all invariants after every event.
 
@@ -176,8 +176,8 @@ async function runWorker(first: number, seeds: number, stride: number, seconds: 
 async function runUntilFailure(seeds: readonly number[], focus: Focus | undefined): Promise<number> {
   for (const seed of seeds) {
     if (focus !== undefined && !hasFocus({ seed, ...MODE }, focus)) continue;
-    const { failure } = await simulate({ seed });
-    if (failure === undefined) continue;
+    const { failure, isLimit } = await simulate({ seed });
+    if (failure === undefined || isLimit) continue;
     print(JSON.stringify({ seed, failure }));
     return 1;
   }

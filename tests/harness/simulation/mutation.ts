@@ -84,19 +84,22 @@ async function findFirstFailure(
   maxSeeds: number,
 ): Promise<{ seed: number; failure: string } | undefined> {
   const options = process.versions.bun === undefined ? ["run", "--quiet", "--allow-all", "--no-check"] : [];
-  const script = join(folder, "scripts/simulate.ts");
-  const args = [...options, script, "--seed", `${firstSeed}`, "--seeds", `${maxSeeds}`, "--first-failure"];
-  const knownSeed = readKnownSeeds()[name];
-  if (knownSeed !== undefined) args.push("--seed", `${knownSeed}`);
+  const args = [...options, "scripts/simulate.ts", "--first-failure"];
   if (mode !== undefined) args.push(mode);
   if (features !== undefined) args.push("--with", features.join());
   if (focus !== undefined) args.push("--focus", focus);
-  const { code, output } = await runRuntime(args, folder);
+  const seeds = ["--seed", `${firstSeed}`, "--seeds", `${maxSeeds}`];
+  const knownSeed = readKnownSeeds()[name];
+  if (knownSeed !== undefined) seeds.push("--seed", `${knownSeed}`);
+  const { code, output } = await runRuntime([...args, ...seeds], folder);
   if (code === 0) return undefined;
   if (code === null) throw new Error("The simulation was killed by a signal.");
   const line = output.split("\n").find((text) => text.startsWith("{"));
   if (line === undefined) throw new Error(`The simulation exited without a result: ${output.slice(0, 300)}`);
-  return JSON.parse(line);
+  const detection = JSON.parse(line);
+  const control = await runRuntime([...args, "--seed", `${detection.seed}`, "--seeds", "1"], PROJECT);
+  if (control.code !== 0) throw new Error(`${name}: the history also fails without the mutant: ${control.output}`);
+  return detection;
 }
 
 /** Runs the mutant's unit test. Returns the line that reports the failure, or undefined if all tests pass. */
