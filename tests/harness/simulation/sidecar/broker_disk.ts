@@ -89,6 +89,9 @@ export class BrokerDisk {
     cluster.counters.add("brokers restored");
     restore();
     broker.up = this.isRecovering = true;
+    // A node that still needs a resync looks to the others as if it followed the stream, so none restarts it.
+    const lagSql = `SELECT 1 FROM __marmot__cursors WHERE cursor + 1 < ${cluster.stream.state().firstSequence}`;
+    this.mayRefuse ||= !hasServer && nodes.some((node) => node.column(lagSql).length > 0);
     if (server !== undefined) return await this.restoreServer(server, random, step);
     const returning = random.below(4) > 0 ? nodes : [random.pick(nodes)];
     // The stream may be restarted without the changes of a node that is away.

@@ -204,7 +204,9 @@ export class Sidecar implements ProcessHost {
     const describe = () => `${level} ${message} ${Object.entries(fields).map((field) => field.join("=")).join(" ")}`;
     this.world.trace(this.name, describe);
     this.world.brokerDisk.noteEvent(fields);
-    if (fields.code) this.world.ledger.reports.push({ ...fields, isRestored: this.restored !== undefined });
+    if (fields.code || fields.kept) {
+      this.world.ledger.reports.push({ ...fields, message, isRestored: this.restored !== undefined });
+    }
     // An interleaved write can precede the new process's first read of the change logs.
     if (message === "capturing" && this.alive?.started === false) this.restored?.noteStart();
     if (fields.code === "sum_uncertain") this.world.expected.hasUncertainSum = true;

@@ -28,6 +28,10 @@ function isReported(difference: string, reports: readonly Report[]): boolean {
   const [, referring, reference] = /^value changed: (\w+) .* has (\w+) = /.exec(difference) ?? [];
   if (referring && find("references_uncertain", referring).some(({ column }) => column === reference)) return true;
 
+  // Only the first node is restored with the broker, and can generate a lost row's ID again.
+  const mayHaveReusedId = /^value changed: (post|comment) \S+ \(inserted by n1\)/.test(difference);
+  if (mayHaveReusedId && reports.some(({ message }) => /IDs were used again/.test(String(message)))) return true;
+
   const [, filled] = /^(?:value changed|update lost): (\w+)/.exec(difference) ?? [];
   if (filled) return find("rows_do_not_fit", filled).some(({ isRestored }) => isRestored);
 
