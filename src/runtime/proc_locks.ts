@@ -30,12 +30,7 @@ interface Lock {
  * containers, and sees a process that has just opened the file only after the next read of /proc/locks.
  */
 export function createProcLocks(): FileLocks | undefined {
-  try {
-    readFileSync(PROC_LOCKS_PATH);
-    return new ProcLocks();
-  } catch {
-    return undefined;
-  }
+  return readLocks(PROC_LOCKS_PATH) === undefined ? undefined : new ProcLocks();
 }
 
 class ProcLocks implements FileLocks {
@@ -117,13 +112,11 @@ function readLocks(path: string): Lock[] | undefined {
 
 /** Returns the fdinfo path of a process's descriptor for an inode, or undefined if it cannot be determined. */
 function findFdinfoPath(pid: string, inode: string): string | undefined {
-  try {
+  return unlessFailing(() => {
     const descriptor = readdirSync(`/proc/${pid}/fd`).find((name) => {
       const found = statSync(`/proc/${pid}/fd/${name}`, { bigint: true, throwIfNoEntry: false });
       return String(found?.ino) === inode;
     });
     return descriptor === undefined ? undefined : `/proc/${pid}/fdinfo/${descriptor}`;
-  } catch {
-    return undefined;
-  }
+  });
 }
