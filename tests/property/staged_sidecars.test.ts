@@ -494,3 +494,28 @@ for (const isPublished of [true, false]) {
     assert.ok(!isReportedLimit("lost silently: text = server of post a, from n1", reports));
   });
 }
+
+test("a resync during a migration leaves the cluster's children with their parents", async () => {
+  await using pair = await startPair(`${CREATE}; CREATE TABLE part(code TEXT PRIMARY KEY, item REFERENCES item)`);
+  const { server, device, write, migrate, server: { world, world: { stream } } } = pair;
+  write(device, insertMany("device"));
+  migrate(device, "ALTER TABLE part ADD COLUMN label");
+  write(server, `${insertMany("server")}; INSERT INTO part(code, item) SELECT code, id FROM item`);
+  await world.run(SETTLE_MS);
+  stream.purge(stream.messages.length);
+  await pair.assertRightAfterReturn();
+  for (const node of world.nodes) {
+    assert.deepEqual(node.column("SELECT count(*) FROM part JOIN item ON id = item AND part.code = item.code"), [274]);
+  }
+});
+
+test("an insert that displaces a row of an image is still renumbered for a later row", async () => {
+  await using pair = await startPair();
+  const { server, device, write, migrate } = pair;
+  write(device, `${insertMany("device")}; INSERT OR REPLACE INTO item(code, title) VALUES ('a', 'new')`);
+  migrate(server, REBUILD.replace("upper(code)", "NULL"));
+  await server.world.run(SETTLE_MS);
+  write(server, `${insertMany("first")}; ${insertMany("second")}`);
+  assert.ok(server.column("SELECT id FROM item").includes(device.column("SELECT max(id) FROM item")[0]));
+  await pair.assertRightAfterReturn();
+});

@@ -8,7 +8,7 @@ import { OP_MERGED_UPDATE } from "../../sqlite/changelog/update_classifier.ts";
 import { fold } from "../../sqlite/driver/quote.ts";
 import { fitAllChanges, type NamedChange } from "../../sqlite/image/fit_change.ts";
 import { refillVirtualTables } from "../../sqlite/image/local_effects.ts";
-import { OP_DELETE, OP_UPDATE, type TableShape, type Values } from "../../wire/change.ts";
+import { OP_DELETE, OP_INSERT, OP_UPDATE, type TableShape, type Values } from "../../wire/change.ts";
 import { isCounted } from "../../wire/counted_rows.ts";
 import { isEqual } from "../repair/table_diff.ts";
 import { type LateWrites, pick } from "./late_writes.ts";
@@ -175,7 +175,8 @@ class RowMerge {
     if (displaced === undefined || this.usesLease) return false;
     const losers = displaced.map((row) => finder.read(shape.key.map((index) => row[index]!)));
     const deletes = displaced.map((row) => ({ op: "delete", where: pick(shape, row, shape.key), values: [] } as const));
-    if (!this.writeWholeRows([...deletes, change], [key], OP_UPDATE)) return false;
+    // Only an insert is renumbered if another node has used its ID.
+    if (!this.writeWholeRows([...deletes, change], [key], change.op === "insert" ? OP_INSERT : OP_UPDATE)) return false;
     const winner = finder.read(key);
     for (const loser of losers) {
       late.recordLoss(this.migratedShape, { kind: "displaced", winner, loser, isOwnWinner: true });

@@ -45,6 +45,7 @@ import { findOverlap, planResyncRebase } from "./overlap.ts";
 import { OwnSchema } from "./own_schema.ts";
 import { type EntryKind, OwnWrites } from "./own_writes.ts";
 import { locateImage, unpackImage } from "./packed_image.ts";
+import { renumberForSnapshot } from "./renumber_jobs.ts";
 import { writeShadowTables, writeUnlogged } from "../../sqlite/image/unlogged_state.ts";
 import { isExcludedByUser } from "../../core/table_filter.ts";
 
@@ -260,6 +261,9 @@ export function adoptSchema(context: JobContext, { snapshotPath, own }: AdoptJob
       if (schemaVersion(db) !== version) throw new BusyError("the schema is changing");
       if (isDiscarded) updatePendingMigration(db, () => ({ isDiscarded: true }));
       if (own === "discard") countDiscard(db);
+      const copied = contents.copied.map(({ name }) => fold(name));
+      // During a migration all children follow a renumbered row, so it must move before the snapshot's children arrive.
+      if (pending !== undefined && kind === "unmigrated") renumberForSnapshot(context, snapshotPath, copied);
       if (rebase !== undefined) writeRebased(context, contents, rebase, true);
       else writeImage(context, contents, kind);
       if (applied.version === 0) return;

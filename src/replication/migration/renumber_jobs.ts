@@ -121,14 +121,16 @@ function addRivals({ rivals, own }: TableRivals, table: Table, rows: TableChange
 }
 
 /** The entries that the snapshot contains must have been deleted. */
-export function renumberForSnapshot(context: JobContext, snapshotPath: string): void {
+export function renumberForSnapshot(context: JobContext, snapshotPath: string, skipped: readonly string[] = []): void {
   const { db } = context;
   using snapshot = openDatabase(snapshotPath);
   const [{ tables, encoding }, highestIds] = [readSchema(snapshot, true), readHighestIds(snapshot)];
   renumber(context, readPositions(snapshot).get(0)?.time ?? 0, (installed, moves) => {
     const separate = ([name, table]: [string, Table]) => {
       const [other, chosenId] = [tables.get(name), readChosenId(snapshot, name)];
-      if (other === undefined || chosenId === undefined || !moves.canMove(table)) return false;
+      if (other === undefined || chosenId === undefined || skipped.includes(name) || !moves.canMove(table)) {
+        return false;
+      }
       const source = { db: snapshot, encoding, tableSql: id(other.name), columns: other.columns, chosenId };
       const highest = larger(BigInt(highestIds[name] ?? 0), new GapRows(snapshot, other, "").readLargestId());
       if (highest < MANAGED_ID_LIMIT) raiseHighestId(db, name, highest);
