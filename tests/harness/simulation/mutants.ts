@@ -120,6 +120,8 @@ const TEST_BY_NAME: Readonly<Record<string, string>> = {
   "update not withdrawn": "unit/replication/apply/column_merge",
   "withdrawn update writes its row": "unit/replication/apply/column_merge",
   "lease undo spans a resync": "e2e/write_lease",
+  "recovery replaces a value silently": "unit/replication/repair/lost_rows",
+  "recovery displaces a row silently": "unit/replication/repair/lost_rows",
   "lease without a fence": "unit/wire/lease_records",
   "uncaptured column kept locally": "unit/replication/repair/capture_gaps_three_nodes",
 };

@@ -205,7 +205,12 @@ export class Sidecar implements ProcessHost {
     this.world.trace(this.name, describe);
     this.world.brokerDisk.noteEvent(fields);
     if (fields.code || fields.kept) {
-      this.world.ledger.reports.push({ ...fields, message, isRestored: this.restored !== undefined });
+      this.world.ledger.reports.push({
+        ...fields,
+        message,
+        reporter: this.name,
+        isRestored: this.restored !== undefined,
+      });
     }
     // An interleaved write can precede the new process's first read of the change logs.
     if (message === "capturing" && this.alive?.started === false) this.restored?.noteStart();

@@ -6,7 +6,17 @@ export type Report = LogFields & { readonly isRestored: boolean };
 
 /** Returns true if the events of a round explain every line of its failure. */
 export function isReportedLimit(failure: string, reports: readonly Report[]): boolean {
-  return failure.split("\n").every((line) => isReported(line, reports));
+  return isRejectedInsert(failure, reports) || failure.split("\n").every((line) => isReported(line, reports));
+}
+
+/** Recognizes one post that its own node could not fit into a migration, and its orphans. It must be in the conflict log. */
+function isRejectedInsert(failure: string, reports: readonly Report[]): boolean {
+  const [first, ...others] = failure.split("\n");
+  const [, token, inserter] = /^row lost: post (\S+) \(inserted by (\w+)\)$/.exec(first!) ?? [];
+  return token !== undefined && others.every((line) => line.endsWith(`has post = missing, not ${token}`)) &&
+    reports.some(({ code, table, reporter }) =>
+      code === "rows_do_not_fit" && table === "post" && reporter === inserter
+    );
 }
 
 function isReported(difference: string, reports: readonly Report[]): boolean {
