@@ -65,15 +65,15 @@ export function jetStreamCode(error: unknown): number | undefined {
   return error instanceof JetStreamApiError ? error.code : undefined;
 }
 
-export function listCauses(error: unknown): Error[] {
-  return error instanceof Error ? [error, ...listCauses(error.cause)] : [];
+export function listCauses(error: unknown, limit = 10): Error[] {
+  return error instanceof Error && limit > 0 ? [error, ...listCauses(error.cause, limit - 1)] : [];
 }
 
 /**
  * Joins the messages and codes of an error and its causes. nats.js and the runtimes put the reason at different levels.
  */
 function joinErrorTexts(error: unknown): string {
-  const texts = listCauses(error).slice(0, 5).flatMap((e) => [e.message, "code" in e ? String(e.code) : ""]);
+  const texts = listCauses(error, 5).flatMap((e) => [e.message, "code" in e ? String(e.code) : ""]);
   return texts.length > 0 ? texts.filter((text) => text !== "").join(": ") : String(error);
 }
 

@@ -134,3 +134,10 @@ test("reports clock skew instead of an untrusted CA", async () => {
   const { state, isPermanent } = classifyConnectError(new Error("certificate is not yet valid"));
   assert.deepEqual([state.split(":")[0], isPermanent], ["clock skew", false]);
 });
+
+test("a connection error that is its own cause is classified like any other", () => {
+  const refused = () => Object.assign(new Error("connect failed"), { code: "ECONNREFUSED" });
+  const cyclic = refused();
+  cyclic.cause = cyclic;
+  assert.deepEqual(classifyConnectError(cyclic), classifyConnectError(refused()));
+});
