@@ -9,7 +9,6 @@ export const JETSTREAM = {
   unavailable: 10008,
   accountResources: 10002,
   insufficientResources: 10023,
-  insufficientMemory: 10028,
   messageNotFound: 10037,
   notEnabledForAccount: 10039,
   insufficientStorage: 10047,
@@ -23,7 +22,6 @@ export const JETSTREAM = {
   accountStreamBytes: 10122,
   duplicateInProcess: 10158,
   wrongLastSequenceUnknown: 10164,
-  ttlDisabled: 10166,
   tooManyRequests: 10167,
 } as const;
 
