@@ -120,7 +120,7 @@ export interface Runtime {
   /** Absent, or returns undefined, if the platform cannot detect open transactions. */
   openTransactions?(dbPath: string): OpenTransactions | undefined;
   /** Absent, or returns undefined, if the platform cannot detect file opens. */
-  openings?(dbPath: string): FileOpenWatcher | undefined;
+  openings?(path: string, writableOnly?: boolean): FileOpenWatcher | undefined;
 }
 
 export interface LogContext {

@@ -69,9 +69,9 @@ function timeConnection(dbPath: string, clock: Clock): number {
 }
 
 async function isOpenedRepeatedly(dbPath: string, runtime: CheckRuntime, signal: AbortSignal): Promise<boolean> {
-  // The connections of one process can reuse a descriptor of the database file, but each opens the WAL.
+  // Connections can reuse a descriptor of the database file, but each opens the WAL for writing. Marmot's syncs do not.
   const walPath = `${dbPath}-wal`;
-  const watcher = runtime.openings?.(existsSync(walPath) ? walPath : dbPath);
+  const watcher = existsSync(walPath) ? runtime.openings?.(walPath, true) : runtime.openings?.(dbPath);
   if (watcher === undefined) return false;
   try {
     let samplesWithOpens = 0;

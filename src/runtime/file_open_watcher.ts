@@ -6,9 +6,11 @@ import type { FileOpenWatcher } from "../core/runtime_interface.ts";
 import { IN, type Inotify, openInotify } from "./inotify.ts";
 
 /** Starts watching a file. Returns undefined on Node, on systems other than Linux, and if no watch is available. */
-export function watchFileOpens(path: string): FileOpenWatcher | undefined {
+export function watchFileOpens(path: string, writableOnly = false): FileOpenWatcher | undefined {
   const inotify = openInotify();
-  if (inotify?.watch(path, IN.OPEN | IN.CLOSE) !== undefined) return new InotifyOpenWatcher(inotify);
+  // inotify reveals whether a descriptor is writable only when it is closed.
+  const events = writableOnly ? IN.CLOSE_WRITE : IN.OPEN | IN.CLOSE;
+  if (inotify?.watch(path, events) !== undefined) return new InotifyOpenWatcher(inotify, writableOnly);
   inotify?.close();
   return undefined;
 }
@@ -17,7 +19,7 @@ class InotifyOpenWatcher implements FileOpenWatcher {
   private wasOpened = false;
   private openCount = 0;
 
-  constructor(private readonly inotify: Inotify) {}
+  constructor(private readonly inotify: Inotify, private readonly writableOnly: boolean) {}
 
   any(): boolean {
     this.drainEvents();
@@ -36,7 +38,7 @@ class InotifyOpenWatcher implements FileOpenWatcher {
       // The count can underflow when a process closes a file that it opened before the watch began.
       if ((mask & IN.CLOSE) !== 0) this.openCount = Math.max(0, this.openCount - 1);
       else this.openCount++;
-      this.wasOpened ||= (mask & IN.CLOSE) === 0;
+      this.wasOpened ||= this.writableOnly || (mask & IN.CLOSE) === 0;
     }
   }
 

@@ -6,6 +6,7 @@ import { DatabaseSync } from "node:sqlite";
 import { test } from "node:test";
 import { checkConnections, logFrequentConnections } from "../../../src/doctor/connection_check.ts";
 import { buildFindings } from "../../../src/doctor/findings.ts";
+import { FileCommitSync } from "../../../src/runtime/commit_sync.ts";
 import { watchFileOpens } from "../../../src/runtime/file_open_watcher.ts";
 import { findDatabase } from "../../../src/state/data_directory.ts";
 import { writeProxyReport } from "../../../src/state/proxy_report_file.ts";
@@ -14,17 +15,20 @@ import { tempFolder } from "../../harness/tmp.ts";
 
 const NEEDS_INOTIFY = { skip: platform !== "linux" };
 
-/** The application keeps one connection, and opens another during every `opensEvery`th pause of the check. */
-async function check({ costMs = 7, opensEvery = 1, journal = "WAL" }) {
+/**
+ * The application keeps one connection, and opens another during every `opensEvery`th pause of the check. Marmot syncs
+ * the database during each pause, as it does before it publishes a write.
+ */
+async function check({ costMs = 7, opensEvery = 1, journal = "WAL", readOnly = false }) {
   await using folder = await tempFolder();
   const path = folder.file("app.db");
   using kept = new DatabaseSync(path);
   kept.exec(`PRAGMA journal_mode = ${journal}; CREATE TABLE page(id INTEGER PRIMARY KEY)`);
   let [time, pauses] = [0, 0];
   const sleep = () => {
-    using opened = ++pauses % opensEvery === 0 ? new DatabaseSync(path) : undefined;
+    using opened = ++pauses % opensEvery === 0 ? new DatabaseSync(path, { readOnly }) : undefined;
     (opened ?? kept).exec("SELECT * FROM page");
-    return Promise.resolve();
+    return new FileCommitSync(path).makeDurable();
   };
   const runtime = { clock: { now: () => time += costMs, sleep }, openings: watchFileOpens };
   const { findings } = buildFindings(await checkConnections(path, runtime, new AbortController().signal), path);
@@ -41,6 +45,10 @@ test("reports the cost and the frameworks' settings if the application keeps rec
 
 test("ignores persistent connections and a health check that connects every second", NEEDS_INOTIFY, async () => {
   assert.deepEqual((await check({ opensEvery: 10 })).findings, []);
+});
+
+test("reports read-only connections too", NEEDS_INOTIFY, async () => {
+  for (const journal of ["WAL", "DELETE"]) assert.equal((await check({ journal, readOnly: true })).findings.length, 1);
 });
 
 test("does not watch a database whose connections are cheap", async () => {
@@ -64,9 +72,9 @@ async function serve(requests: number, reconnects: boolean) {
     writeProxyReport(findDatabase(path, false), { requests: counts, writingRoutes: [] });
     return Promise.resolve();
   };
-  const openings = (path: string) => {
+  const openings = (...target: Parameters<typeof watchFileOpens>) => {
     checks++;
-    return watchFileOpens(path);
+    return watchFileOpens(...target);
   };
   const log = { ...createRecordingLog(), info: (...entry: unknown[]) => void messages.push(JSON.stringify(entry)) };
   await logFrequentConnections([path], { clock: { now: () => time += 7, sleep }, openings, log }, stop.signal);
