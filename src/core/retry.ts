@@ -6,6 +6,8 @@ import type { Clock, Runtime } from "./runtime_interface.ts";
 const BROKER_RETRY_MS = 1_000;
 const MAX_BROKER_RETRY_MS = 4_000;
 const WARNING_INTERVAL_MS = 60_000;
+/** The signal for a wait that nothing may interrupt. */
+export const NEVER: AbortSignal = new AbortController().signal;
 
 /**
  * Returns the delay in milliseconds before the next attempt, or undefined to rethrow the error.

@@ -6,7 +6,7 @@ import { listNodesWithout, MAINTENANCE_FEATURE } from "../cluster/node_report.ts
 import type { Broker } from "../core/broker_interface.ts";
 import { errorMessage, EXIT, MarmotError } from "../core/errors.ts";
 import { withHeartbeat } from "../core/heartbeat.ts";
-import { pollUntil, retry, retryBroker } from "../core/retry.ts";
+import { NEVER, pollUntil, retry, retryBroker } from "../core/retry.ts";
 import type { Runtime } from "../core/runtime_interface.ts";
 import { bytesToHex } from "../wire/bytes.ts";
 import { MAINTENANCE_KEY, type MaintenanceRecord, type SitePause } from "./site_pause.ts";
@@ -19,7 +19,6 @@ const BROKER_TIMEOUT_MS = 15_000;
 /** Covers the time that running requests, applications and workers have to finish. */
 const PAUSE_TIMEOUT_MS = 45_000;
 const REINSTATE_RETRY_MS = 5_000;
-const NEVER = new AbortController().signal;
 
 export class SiteMaintenance implements Maintenance {
   private readonly id: string;

@@ -5,7 +5,7 @@
 import { chmodSync, existsSync, rmSync, statSync, truncateSync } from "node:fs";
 import { basename, dirname, join } from "node:path";
 import { errorMessage } from "../core/errors.ts";
-import { retry } from "../core/retry.ts";
+import { NEVER, retry } from "../core/retry.ts";
 import type { Log, Runtime } from "../core/runtime_interface.ts";
 import { createDirectoryDurably, moveEntry, renameDurably } from "../runtime/atomic_file.ts";
 import { giveToDirectoryOwner } from "../runtime/file_owner.ts";
@@ -31,7 +31,6 @@ import { schemaVersion } from "../sqlite/catalog/introspect.ts";
 export const COMMAND_EXIT_MS = 3_000;
 const BUSY_RETRY_MS = 5;
 const SPACE_MARGIN = 1.1;
-const NEVER = new AbortController().signal;
 
 /** What has become of the command's result. A "compacted" one is "imported" too. */
 export type Outcome = "discarded" | "imported" | "compacted";

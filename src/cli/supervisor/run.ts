@@ -6,7 +6,7 @@ import type { EffectiveConfig } from "../../config/effective.ts";
 import type { HttpServer } from "../../http/server.ts";
 import type { Broker } from "../../core/broker_interface.ts";
 import type { Log, Runtime } from "../../core/runtime_interface.ts";
-import { pollUntil, retryBroker } from "../../core/retry.ts";
+import { NEVER, pollUntil, retryBroker } from "../../core/retry.ts";
 import { createServiceManager } from "../../runtime/systemd.ts";
 import { runMemoryTrimmer } from "../../runtime/memory_trimmer.ts";
 import { systemRuntime } from "../../runtime/system_runtime.ts";
@@ -147,13 +147,7 @@ async function followMaintenance(
   // An exclusive application is stopped through the channel, because it must also release the lease.
   const supervised = exclusive || once ? undefined : application;
   if (host?.hasJoined) {
-    await pollUntil(
-      () => host.pause.isKnown,
-      MAINTENANCE_POLL_MS,
-      clock,
-      new AbortController().signal,
-      MAINTENANCE_CHECK_MS,
-    );
+    await pollUntil(() => host.pause.isKnown, MAINTENANCE_POLL_MS, clock, NEVER, MAINTENANCE_CHECK_MS);
   }
   /** Set if the release is to be checked. An application that was down may be one that its operator starts later. */
   let check: AbortController | undefined;

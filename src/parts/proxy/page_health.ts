@@ -2,7 +2,7 @@
  * Decides whether an application that answers also works. Visitors' errors only prompt a check of the front page, and a
  * node withdraws only while another one confirms that the same page works there. See docs/internals/proxy.md.
  */
-import { pollUntil } from "../../core/retry.ts";
+import { NEVER, pollUntil } from "../../core/retry.ts";
 import type { ProxyContext } from "./context.ts";
 import type { Exchange } from "./exchange.ts";
 import { isRendered, type PageResult } from "./front_page.ts";
@@ -17,7 +17,6 @@ const CONFIRMATION_WAIT_MS = 2_000;
 /** Long enough for a load balancer to send visitors again after a reload. */
 const VISITOR_WAIT_MS = 5_000;
 const POLL_INTERVAL_MS = 50;
-const NEVER = new AbortController().signal;
 
 export class PageHealth {
   private origin: string | undefined;

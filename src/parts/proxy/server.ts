@@ -7,7 +7,7 @@ import { AUTO_RULE, RouteRules } from "../../config/route_rules.ts";
 import { Alarm, sleepUnlessAborted, untilAborted } from "../../core/async.ts";
 import { errorMessage } from "../../core/errors.ts";
 import { type ApplicationState, PROXY_OUTCOMES, type ProxyOutcome } from "../../core/proxy_report.ts";
-import { pollUntil } from "../../core/retry.ts";
+import { NEVER, pollUntil } from "../../core/retry.ts";
 import type { Clock, Log } from "../../core/runtime_interface.ts";
 import { alignDelay, setAlignedInterval } from "../../core/ticks.ts";
 import { LISTEN_BACKLOG } from "../../runtime/listen_backlog.ts";
@@ -54,7 +54,6 @@ const UPLOAD_STALL_MS = 3_000;
 const MAX_CHECK_INTERVAL_MS = 2_000;
 /** How long running requests delay a reload. */
 const RELOAD_GRACE_MS = 5_000;
-const NEVER = new AbortController().signal;
 
 interface TimedClient extends Client {
   /** The connection's progress at the last sweep, and when it last changed. */

@@ -11,7 +11,7 @@ import type { Rival } from "./conflict_recorder.ts";
 import { CHANGES_PER_STEP, isAtOrAfter, type ParkedPosition } from "./parked_lookahead.ts";
 import { type ChangeKind, classifyChange, decide, UNCONTESTED } from "./precedence.ts";
 import { toRow } from "./row_writes.ts";
-import { type ColumnMapping, extractKey, listCarried, type LocalTable, type TableMapping } from "./table_mapping.ts";
+import { extractKey, listCarried, type LocalTable, type TableMapping, type WriteTarget } from "./table_mapping.ts";
 import { ASSIGN } from "../../wire/patch.ts";
 
 /** A change with the local change that was parked after it and conflicts with it, if there is one. */
@@ -137,42 +137,31 @@ export class ParkedConflicts {
         if (change.isWithdrawn) continue;
         const row = serializeKey(extractKey(change, mapping), local.table.collations);
         const position = { batch: batch.id, index };
-        if (batch.wasPending) this.indexLocalChange(change, row, local, mapping);
-        else this.indexRemoteChange(change, row, position, local, mapping);
+        if (batch.wasPending) this.indexLocalChange(change, row, target);
+        else this.indexRemoteChange(change, row, position, target);
         if (local.table.uniques.length === 0) continue;
         if (change.patch === undefined) {
           this.wholeChanges.set(row, position);
           if (batch.wasPending) this.localPatches.delete(row);
-        } else if (batch.wasPending) this.indexLocalPatch(change, row, position, local, mapping);
+        } else if (batch.wasPending) this.indexLocalPatch(change, row, position, target);
       }
     }
     return count;
   }
 
-  private indexLocalPatch(
-    change: Change,
-    row: string,
-    position: ParkedPosition,
-    local: LocalTable,
-    mapping: ColumnMapping,
-  ) {
+  private indexLocalPatch(change: Change, row: string, position: ParkedPosition, target: WriteTarget): void {
     const { since } = this.localPatches.get(row) ?? { since: this.wholeChanges.get(row) };
-    const values = this.localPatches.size < MAX_CONFLICT_LIMIT ? computeRow(change, local, mapping) : undefined;
+    const values = this.localPatches.size < MAX_CONFLICT_LIMIT ? computeRow(change, target) : undefined;
     this.localPatches.set(row, { position, since, ...describeLocalRow(change, values) });
   }
 
-  private indexRemoteChange(
-    change: Change,
-    row: string,
-    position: ParkedPosition,
-    local: LocalTable,
-    mapping: ColumnMapping,
-  ): void {
+  private indexRemoteChange(change: Change, row: string, position: ParkedPosition, target: WriteTarget): void {
+    const { local, mapping } = target;
     const previous = this.remoteChanges.get(row);
     if (change.patch !== undefined) {
       // The row keeps its UNIQUE values, and still counts as inserted or deleted if an earlier parked change did that.
       const isWhole = previous !== undefined && previous.assigned === undefined;
-      const assigned = listAssignedColumns(change, mapping);
+      const assigned = listAssignedColumns(change, target);
       if (!isWhole) this.remoteChanges.set(row, { position, kind: "patch", op: OP_UPDATE, uniques: [], assigned });
       return;
     }
@@ -180,7 +169,7 @@ export class ParkedConflicts {
     // This change brings a displaced row back, so its displacement is no longer a conflict.
     if (rival !== undefined && rival.localOp === undefined) this.rivals.delete(formatPosition(previous!.position));
     this.removeRow(row);
-    const newRow = local.table.uniques.length === 0 ? undefined : computeRow(change, local, mapping);
+    const newRow = local.table.uniques.length === 0 ? undefined : computeRow(change, target);
     const uniques = local.pending.encodeUniqueValues(newRow);
     for (const name of local.pending.encodeUniqueValues(newRow, mapping.displaces)) this.holders.delete(name);
     for (const name of uniques) {
@@ -195,12 +184,13 @@ export class ParkedConflicts {
     });
   }
 
-  private indexLocalChange(change: Change, row: string, local: LocalTable, mapping: ColumnMapping): void {
+  private indexLocalChange(change: Change, row: string, target: WriteTarget): void {
+    const { local, mapping } = target;
     const { op } = change;
     const previous = this.remoteChanges.get(row);
     if (previous === undefined && local.table.uniques.length === 0) return;
-    const assigned = listAssignedColumns(change, mapping);
-    const newRow = computeRow(change, local, mapping);
+    const assigned = listAssignedColumns(change, target);
+    const newRow = computeRow(change, target);
     const describe = () => describeLocalRow(change, newRow);
     const conflict = previous && decide(previous.kind, "parked", {
       ...UNCONTESTED,
@@ -268,7 +258,7 @@ function formatPosition({ batch, index }: ParkedPosition): string {
 }
 
 /** Returns the local columns that a patch assigns, or undefined for any other change. */
-function listAssignedColumns({ patch }: Change, { carried }: ColumnMapping): number[] | undefined {
+function listAssignedColumns({ patch }: Change, { mapping: { carried } }: WriteTarget): number[] | undefined {
   return patch === undefined ? undefined : carried.columns.filter((_, i) => patch[carried.valueIndexes[i]!] === ASSIGN);
 }
 
@@ -278,7 +268,7 @@ function combineOps(first: Op | undefined, second: Op): Op {
 }
 
 /** Returns the row that a change produces, in table column order, or undefined for a delete. */
-function computeRow(change: Change, local: LocalTable, mapping: ColumnMapping): (SqlValue | undefined)[] | undefined {
+function computeRow(change: Change, { local, mapping }: WriteTarget): (SqlValue | undefined)[] | undefined {
   if (change.op === OP_DELETE) return undefined;
   return toRow(local, {
     key: extractKey(change, mapping),
