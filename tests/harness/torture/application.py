@@ -247,8 +247,9 @@ class Writer:
             self.db.execute("DELETE FROM seat WHERE id = ?", (seat,))
             self.record_write("seat", (seat,), None)
         elif kind == 1:
-            sql = "UPDATE OR REPLACE seat SET place = ?, holder = ? WHERE id = ?"
-            if self.db.execute(sql, (place, self.tx, seat)).rowcount > 0:
+            # With column merge, assigning the current place changes only the holder, so a concurrent place would survive.
+            sql = "UPDATE OR REPLACE seat SET place = ?, holder = ? WHERE id = ? AND place IS NOT ?"
+            if self.db.execute(sql, (place, self.tx, seat, place)).rowcount > 0:
                 self.record_write("seat", (seat,), (place, self.tx))
         else:
             self.db.execute("INSERT OR REPLACE INTO seat VALUES (?, ?, ?)", (seat, place, self.tx))
