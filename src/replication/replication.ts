@@ -223,6 +223,7 @@ export class Replication {
       ...options,
       ...shared,
       capture,
+      durability: this.durability,
       inCommitWindow: (action) => {
         if (this.postponesCapture()) throw new PostponedError("leased work is running");
         return inCommitWindow(action);

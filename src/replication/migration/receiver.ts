@@ -3,6 +3,7 @@ import { DeferredSync } from "../../runtime/atomic_file.ts";
 import { readFreeBytes } from "../../runtime/free_space.ts";
 import { formatBytes } from "../../core/format.ts";
 import type { Condition } from "../../core/problems.ts";
+import type { CommitSync } from "../../core/runtime_interface.ts";
 import { readMetadata } from "../../sqlite/catalog/internal_tables.ts";
 import { APPLIED_IMAGE_KEY, readPendingMigration } from "../../sqlite/metadata/pending_migration.ts";
 import { isAlone } from "../../state/alone_marker.ts";
@@ -25,6 +26,7 @@ export interface ReceiverOptions
   extends Pick<Components, "db" | "runtime" | "problems" | "engine" | "link" | "lease" | "schema" | "wake"> {
   readonly settings: JobSettings;
   readonly jobs: MigrationJobs;
+  readonly durability?: CommitSync | undefined;
   readonly awaitsRenumbering: (delivery: Delivery | undefined) => boolean;
   /** Requests a resync. Returns the reason if that is not possible yet. */
   readonly resync: (reason: string) => string | undefined;
@@ -35,6 +37,7 @@ export class MigrationReceiver {
   arrived: (ImageHeader & { readonly bytes: number; readonly at: number }) | undefined;
   private storedSequence = 0;
   private readonly chunkSync = new DeferredSync();
+  private databaseSync: { readonly imageId: number; isDone: boolean } | undefined;
   private nextRequestAt = -Infinity;
   /** The reason why the next migration cannot be applied to this database. */
   private objection: string | undefined;
@@ -153,10 +156,21 @@ export class MigrationReceiver {
     );
   }
 
+  /** The image is deleted once the cursor has passed its commit. From then on, no power cut may undo the migration. */
+  private isDurable(imageId: number): boolean {
+    const { durability, wake } = this.options;
+    if (durability !== undefined && this.databaseSync?.imageId !== imageId) {
+      const sync = this.databaseSync = { imageId, isDone: false as boolean };
+      // `Durability` reports and repeats a failed sync. Only the end of replication rejects this.
+      durability.makeDurable().then(() => sync.isDone = true).then(wake, () => {});
+    }
+    return this.databaseSync?.isDone ?? true;
+  }
+
   /** Returns true if the migration has taken effect. Otherwise it starts the job for that. */
   private commit({ id, packedBytes, unpackedBytes }: ImageHeader, isOwn: boolean, isFromSelf: boolean): boolean {
     const { db, engine, jobs, schema, settings, runtime: { log } } = this.options;
-    if (readMetadata(db, APPLIED_IMAGE_KEY) === String(id)) return !jobs.isBusy;
+    if (readMetadata(db, APPLIED_IMAGE_KEY) === String(id)) return !jobs.isBusy && this.isDurable(id);
     // The image may contain an older copy's entries, and later writes that replace them. A lone node cannot resync.
     const hasPeers = engine.applier.getAcceptanceState(0).size > 1 && !isAlone(settings.folder);
     if (isFromSelf && !isOwn && hasPeers && !jobs.isBusy && this.hasPendingEntries()) this.objection = OLDER_COPY;
