@@ -254,7 +254,9 @@ export class ConflictRecorder {
     if (isSummed) return;
     // A node's later change replaces the record of its earlier one, unless it lacks some of that record's values.
     const columns = winner === undefined && change.omitted === undefined ? "" : change.patch ?? "";
-    const suffix = isLocalLoser ? LOCAL_LOSER_SUFFIX : `p${hashKey(source.node + columns, [], []).toString(16)}`;
+    // It can also lack them if a local entry has been published between the two changes, and has overwritten them there.
+    const version = `${source.node} ${columns} ${local.log.lowest()}`;
+    const suffix = isLocalLoser ? LOCAL_LOSER_SUFFIX : `p${hashKey(version, [], []).toString(16)}`;
     const snapshotSuffix = isDoubtful(source, localOp) ? DOUBTFUL_SUFFIX : SNAPSHOT_SUFFIX;
     const id = this.makeConflictId(key, localOp === undefined ? undefined : seq, local) + suffix +
       (!isLocalLoser && source.node === UNKNOWN_ORIGIN ? snapshotSuffix : "");

@@ -70,6 +70,36 @@ for (const [situation, { writes, lost }] of Object.entries(CONCURRENT_WRITES)) {
   });
 }
 
+test("a later update does not replace the record of a value that the deleting node had overwritten", async () => {
+  await using cluster = await startCluster(2);
+  const { a, b, streams: [stream] } = cluster;
+  a.run("UPDATE account SET name = 'first'");
+  await cluster.exchange([a]);
+  b.run("UPDATE account SET name = 'second'");
+  b.node.publish(0);
+  stream.flush();
+  await cluster.exchange([a]);
+  assert.deepEqual(a.rows("SELECT name FROM account"), [["second"]]);
+  a.run("UPDATE account SET note = 'third'");
+  await cluster.exchange([a]);
+  b.run("DELETE FROM account");
+  await cluster.exchange();
+  const expected = ["update/delete: 1,old@,first,old note", "update/delete: 1,old@,second,third"];
+  for (const member of cluster.members) assert.deepEqual(listLosers(member).sort(), expected);
+});
+
+test("the updates that one node loses to an offline node's delete share a record", async () => {
+  await using cluster = await startCluster(2);
+  const { a, b } = cluster;
+  b.run("DELETE FROM account");
+  for (const assignment of ["name = 'first'", "note = 'second'"]) {
+    a.run(`UPDATE account SET ${assignment}`);
+    await cluster.exchange([a]);
+  }
+  await cluster.exchange();
+  assert.deepEqual(listLosers(a), ["update/delete: 1,old@,first,second"]);
+});
+
 const UPSERT = "INSERT INTO setting VALUES ('font', ?) ON CONFLICT DO UPDATE SET value = excluded.value";
 
 /** The cluster's write, the returning node's write, and the resulting conflict log. */
