@@ -3,7 +3,7 @@ import { type ChildProcess, spawn } from "node:child_process";
 import { existsSync } from "node:fs";
 import process from "node:process";
 import type { Writable } from "node:stream";
-import { pollUntil } from "../../core/retry.ts";
+import { NEVER, pollUntil } from "../../core/retry.ts";
 import type { Log } from "../../core/runtime_interface.ts";
 import { KILL_TREE_SCRIPT, ProcessTree, sendSignal } from "../../runtime/process_tree.ts";
 import { systemClock } from "../../runtime/system_runtime.ts";
@@ -76,8 +76,7 @@ function startWatchdog(target: number, log: Log): ChildProcess | undefined {
 }
 
 async function terminate(tree: ProcessTree): Promise<void> {
-  const never = new AbortController().signal;
   const repeatUntilGone = (signal: NodeJS.Signals | 0) =>
-    pollUntil(() => !tree.signal(signal), POLL_INTERVAL_MS, systemClock, never, GRACE_MS);
+    pollUntil(() => !tree.signal(signal), POLL_INTERVAL_MS, systemClock, NEVER, GRACE_MS);
   if (tree.signal("SIGTERM") && !await repeatUntilGone(0)) await repeatUntilGone("SIGKILL");
 }

@@ -115,6 +115,8 @@ class Pipeline {
         this.guard?.checkDisplacement(key, winner);
         this.recordDisplacedPatches(key, winner);
       },
+      onReset: (loser, winner) =>
+        tx.conflictRecorder.recordLostUpdates("update/update", { winner, loser }, origin, local),
     }, parked?.later);
     const { priority } = origin;
     this.yielding = pending && priority &&

@@ -34,24 +34,22 @@ export interface CarriedColumns {
   readonly valueIndexes: readonly number[];
 }
 
-/**
- * If a newer change affects the row, returns the columns that this change does not set. Returns undefined for any other
- * row. A row with a newer change is never displaced.
- */
-export type OpenColumns = (key: readonly SqlValue[]) => readonly number[] | undefined;
-
 /** Determines which existing rows a written row may displace. */
 export interface DisplacementRules {
-  readonly newer: OpenColumns;
+  /**
+   * If a newer change affects the row, returns the columns that this change does not set. Returns undefined for any
+   * other row. A row with a newer change is never displaced.
+   */
+  readonly newer: (key: readonly SqlValue[]) => readonly number[] | undefined;
   /** Returns true if no newer change has one of the row's UNIQUE values. */
   readonly isUnclaimed?: (row: readonly (SqlValue | undefined)[]) => boolean;
   /** For each UNIQUE constraint of the table, true if it may displace rows because the origin also has it. */
   readonly byConstraint: readonly boolean[];
-  readonly onDisplace?: DisplacementListener | undefined;
+  /** Called before the row with the key `key` is deleted because `row` has one of its UNIQUE values. */
+  readonly onDisplace?: (key: readonly SqlValue[], row: readonly (SqlValue | undefined)[]) => void;
+  /** Called after a row with a newer change has instead lost the columns that this change does not set. */
+  readonly onReset?: (before: readonly SqlValue[], after: readonly SqlValue[] | undefined) => void;
 }
-
-/** Called before the row with the key `key` is deleted because `row` has one of its UNIQUE values. */
-export type DisplacementListener = (key: readonly SqlValue[], row: readonly (SqlValue | undefined)[]) => void;
 
 /** Whether a row can be written after the rows that it displaces have been deleted. */
 type Displacement =
@@ -266,7 +264,7 @@ export class RowWriter {
       if (this.canonicalizeKey(key) === own) continue;
       const open = newer(key);
       if (open !== undefined) {
-        if (open.length > 0) this.resetColumns(key, open);
+        if (open.length > 0) this.resetColumns(key, open, rules.onReset);
         else if (rowids.length > 0 && rules.isUnclaimed?.(row)) this.deleteSuperseded(rowids);
         else if (result.kind === "clear") result = { kind: "held by newer row" };
       } else if (!constraints.some((constraint) => byConstraint[constraint])) {
@@ -316,12 +314,13 @@ export class RowWriter {
   }
 
   /** Resets columns of a row to their defaults by deleting the row and inserting it without them. */
-  resetColumns(key: readonly SqlValue[], columns: readonly number[]): void {
+  resetColumns(key: readonly SqlValue[], columns: readonly number[], onReset?: DisplacementRules["onReset"]): void {
     const row = this.read(key);
     if (row === undefined) return;
     const kept = row.map((_, column) => column).filter((column) => !columns.includes(column));
     this.remove(key);
     this.insert({ columns: kept, valueIndexes: kept }, row);
+    onReset?.(row, this.read(key));
   }
 
   /** Deletes a row. Returns true if a row was deleted. */

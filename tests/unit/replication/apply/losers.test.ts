@@ -100,6 +100,17 @@ test("the updates that one node loses to an offline node's delete share a record
   assert.deepEqual(listLosers(a), ["update/delete: 1,old@,first,second"]);
 });
 
+test("logs the value of a new column that a remote row resets by taking the UNIQUE value of a pending row", async () => {
+  await using cluster = await startCluster(2);
+  const { a, b } = cluster;
+  a.run("INSERT INTO account(id, email) VALUES (2, 'new@')");
+  await cluster.exchange([a]);
+  b.run("ALTER TABLE account ADD COLUMN phone; UPDATE account SET phone = 'unsent'; UPDATE account SET email = 'new@'");
+  b.node.install();
+  await cluster.exchange();
+  assert.ok(listLosers(b).includes("update/update: 1,new@,old name,old note,unsent"), listLosers(b).join("\n"));
+});
+
 const UPSERT = "INSERT INTO setting VALUES ('font', ?) ON CONFLICT DO UPDATE SET value = excluded.value";
 
 /** The cluster's write, the returning node's write, and the resulting conflict log. */
