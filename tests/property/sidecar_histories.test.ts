@@ -18,3 +18,11 @@ test("a committed value survives unless another write or a migration changes tha
   assert.match(stdout, /brokers restored \d.*republications \d/);
   assert.match(stdout, /power cuts \d.*unsynced commits lost \d/);
 });
+
+// The mutant "sidecar deletes an image before its sync" shows that this seed still reaches that situation.
+test("a power cut just after a received migration needs no resync", async () => {
+  const command = [...scriptCommand("scripts/simulate.ts"), "--sidecar", "--seed", "1171007"];
+  const { code, stdout, stderr } = await runProgram(command, { timeoutMs: TIMEOUT_MS });
+  assert.equal(code, 0, `${stdout}${stderr}`);
+  assert.match(stdout, /all invariants held/);
+});

@@ -122,6 +122,7 @@ const TEST_BY_NAME: Readonly<Record<string, string>> = {
   "lease undo spans a resync": "e2e/write_lease",
   "recovery replaces a value silently": "unit/replication/repair/lost_rows",
   "recovery displaces a row silently": "unit/replication/repair/lost_rows",
+  "sidecar losers share a record": "unit/replication/apply/losers",
   "lease without a fence": "unit/wire/lease_records",
   "uncaptured column kept locally": "unit/replication/repair/capture_gaps_three_nodes",
 };

@@ -59,16 +59,13 @@ export const SIDECAR: readonly Mutant[] = [
     ),
     features: ["conflict", "resync"],
   },
-  {
-    ...mutant(
-      "sidecar losers share a record",
-      "the updates that two nodes lose to one delete are both logged",
-      "replication/apply/conflict_recorder",
-      "`${source.node} ${columns} ",
-      "`${columns} ",
-    ),
-    features: ["conflict"],
-  },
+  mutant(
+    "sidecar losers share a record",
+    "the updates that two nodes lose to one delete are both logged",
+    "replication/apply/conflict_recorder",
+    "`${source.node} ${columns} ",
+    "`${columns} ",
+  ),
   {
     ...mutant(
       "sidecar image loses updates to a delete",
