@@ -5,6 +5,7 @@ import { errorMessage } from "../../core/errors.ts";
 import type { Offer } from "../../core/forwarding_interface.ts";
 import { includesPosition } from "../../core/position.ts";
 import type { ProxyOutcome } from "../../core/proxy_report.ts";
+import { NEVER } from "../../core/retry.ts";
 import type { ProxyContext } from "./context.ts";
 import type { Exchange } from "./exchange.ts";
 import { BodyReader, getField, HttpError, readResponseHead, type ResponseHead, toBytes } from "./http.ts";
@@ -21,7 +22,6 @@ const RETRY_MS = 100;
 const MAX_SILENCE_MS = 2_500;
 /** Lets the packets of a node that was only busy arrive. */
 const LAST_CHANCE_MS = 1_000;
-const NEVER = new AbortController().signal;
 
 export class Sender {
   /** The number of requests that may have run on another node. */
