@@ -112,9 +112,7 @@ export function decodePayload<T>(
   return { head, body: bytes.subarray(LENGTH_BYTES + length) };
 }
 
-type Fields = Readonly<Record<string, unknown>>;
-
-const isObject = (value: unknown): value is Fields => typeof value === "object" && value !== null;
+const isObject = (value: unknown): value is Record<string, unknown> => typeof value === "object" && value !== null;
 const isString = (value: unknown) => typeof value === "string";
 const isCount = (value: unknown) => Number.isSafeInteger(value) && value as number >= 0;
 const isBoolean = (value: unknown) => typeof value === "boolean";

@@ -16,10 +16,11 @@ import {
 import type { ConflictKind } from "../../sqlite/metadata/conflicts.ts";
 import type { ParkedBatch, ParkedChangeStore } from "../../sqlite/metadata/parked_changes.ts";
 import { rejectRowErrors, RowRejectedError } from "../../sqlite/writer/row_rejection.ts";
-import { type Change, isIdenticalValue, OP_DELETE, OP_UPDATE, type SqlValue } from "../../wire/change.ts";
+import { type Change, isIdenticalValue, OP_DELETE, OP_UPDATE } from "../../wire/change.ts";
 import { isCounted } from "../../wire/counted_rows.ts";
 import { ASSIGN } from "../../wire/patch.ts";
 import { serializeKey } from "../../wire/row_key.ts";
+import { isEqual } from "../repair/table_diff.ts";
 import type { LostUpdates } from "./conflict_recorder.ts";
 import { CHANGES_PER_STEP } from "./parked_lookahead.ts";
 import type { ChangeSource } from "./precedence.ts";
@@ -228,7 +229,8 @@ class TableComparison {
     const winner = op === OP_DELETE ? undefined : local.writer.mergeRow(undefined, carried, values);
     // Otherwise local values would remain in the columns that the change does not set, and only on this node.
     const setsRow = patch === undefined && (op === OP_DELETE || carried.columns.length === local.table.columns.length);
-    const isSame = entries.every((entry) => entry.op !== OP_DELETE && isSameRow(entry.values, winner));
+    const written = winner?.map((value) => value ?? null);
+    const isSame = entries.every((entry) => entry.op !== OP_DELETE && isEqual(entry.values, written));
     const isMatch = setsRow && isSame && entries[0]!.seq > after;
     if (isMatch) this.matchedRows.add(row);
     const yields = setsRow && entries.at(-1)!.seq <= seedsThrough ||
@@ -306,8 +308,4 @@ class TableComparison {
     this.discarded.add(seq);
     tx.discardEntries(log, [seq]);
   }
-}
-
-function isSameRow(row: readonly SqlValue[], other: readonly (SqlValue | undefined)[] | undefined): boolean {
-  return other !== undefined && row.every((value, column) => isIdenticalValue(value, other[column] ?? null));
 }

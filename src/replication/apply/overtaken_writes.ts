@@ -3,13 +3,13 @@
  * conflicts when it applies the losing changes. If it resyncs past them instead, only the other nodes have seen the rows.
  */
 import type { Database } from "../../core/database_interface.ts";
-import type { Table } from "../../sqlite/catalog/introspect.ts";
+import { nameRow } from "../../sqlite/catalog/foreign_keys.ts";
 import { fold } from "../../sqlite/driver/quote.ts";
 import { deleteOvertakenRows, saveOvertakenRow } from "../../sqlite/metadata/overtaken_rows.ts";
 import { rejectRowErrors } from "../../sqlite/writer/row_rejection.ts";
 import type { Delivery } from "../../wire/acceptance.ts";
-import { type Change, type Op, OP_DELETE, type TableChanges, type Values } from "../../wire/change.ts";
-import { hashKey, serializeKey } from "../../wire/row_key.ts";
+import { type Change, type Op, OP_DELETE, type TableChanges } from "../../wire/change.ts";
+import { hashKey } from "../../wire/row_key.ts";
 import { classifyConflict, matchesRow } from "./conflict_recorder.ts";
 import { describeLoss } from "./losers.ts";
 import type { ChangeSource } from "./precedence.ts";
@@ -71,8 +71,4 @@ export class OvertakenWrites {
       saveOvertakenRow(this.db, conflict, write.sequence);
     }
   }
-}
-
-function nameRow(table: Table, key: Values): string {
-  return `${table.name}\n${serializeKey(key, table.collations)}`;
 }

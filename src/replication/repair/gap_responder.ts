@@ -27,8 +27,6 @@ const CLONE_MIN_REQUESTS = 8;
 /** The polling interval for a request that cannot be served yet, because the local table differs or also has a gap. */
 const BLOCKED_POLL_INTERVAL_MS = 1_000;
 
-type StepResult = "more" | "done" | "waiting";
-
 /**
  * Builds one response in two table scans: the first sums the buckets, and the second lists the rows of those that
  * differ.
@@ -68,7 +66,7 @@ class ResponseBuilder {
     this.digests = new BucketDigests(this.reader, this.projection);
   }
 
-  step(): StepResult {
+  step(): "more" | "done" | "waiting" {
     const { request, header } = this.received;
     if (this.buckets === undefined) {
       if (!this.digests.step()) return "more";
