@@ -68,7 +68,10 @@ export class UncapturedWrites {
       for (const { op, values, classification } of log.readEntries(seq - 1, seq)) {
         const key = log.shape.key.map((column) => values[column]!);
         if (op === OP_DELETE && rows.releaseLastId(key)) continue;
-        if (classification?.kind !== "patch") rows.settle(key);
+        if (classification?.kind === "patch") continue;
+        // The message may have been sent before a rebuild added these columns.
+        const added = log.columnsAddedAfter(seq);
+        rows.settle(key, added.length === 0 ? undefined : log.shape.columns.filter((_, i) => !added.includes(i)));
       }
     }
   }

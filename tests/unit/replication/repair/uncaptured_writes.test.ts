@@ -182,3 +182,22 @@ test("random inserts around one node's rebuilds end up on both nodes exactly onc
     assert.deepEqual(a.rows("SELECT v FROM t").flat().sort(), written.sort(), `seed ${seed}`);
   }
 });
+
+test("logs an update of a rebuilt table's new column in a row whose insert was still in flight", async () => {
+  await using pair = await startPair();
+  const { a, b, stream } = pair;
+  a.run("INSERT INTO t(v) VALUES ('in flight')");
+  a.node.publish(0);
+  a.run(`${rebuildSql(`${COLUMNS}, c`)} UPDATE t SET c = 'of a' WHERE v = 'in flight'`);
+  a.node.install();
+  stream.flush();
+  await settle();
+  b.node.receive(0, Infinity);
+  while (b.node.apply(0) !== undefined);
+  b.run("ALTER TABLE t ADD COLUMN c; UPDATE t SET c = 'of b' WHERE v = 'in flight'");
+  b.node.install();
+  b.node.publish(0);
+  await pair.converged("t");
+  const logged = readConflicts(a.node.db, {}).map(({ loser }) => toRowRecord(loser)?.c);
+  assert.deepEqual([...a.rows("SELECT c FROM t WHERE v = 'in flight'")[0]!, ...logged].sort(), ["of a", "of b"]);
+});
