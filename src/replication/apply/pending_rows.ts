@@ -44,8 +44,9 @@ export class PendingRows implements NewerChanges {
   }
 
   findNewestPatch(key: Key): number | undefined {
-    if (!this.local.pending.mayHaveUpdates) return undefined;
-    return findHighest(this.local.pending.findPatchedColumns(key, this.flushAcks));
+    const { pending } = this.local;
+    if (!pending.mayHaveUpdates) return undefined;
+    return findHighest(pending.findPatchedColumns(key, this.flushAcks)) ?? pending.findEmptyPatch(key, this.flushAcks);
   }
 
   classify(key: Key): RowState["pending"] {

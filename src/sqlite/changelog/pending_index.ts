@@ -29,7 +29,7 @@ type KeyKind = ConstraintKind | UpdateKind;
 /** `constraint` is 0 for the primary key, and n for the nth UNIQUE constraint. */
 type ConstraintKind = { readonly type: "constraint"; readonly name: string; readonly constraint: number };
 type UpdateKind =
-  | { readonly type: "whole row"; readonly name: string }
+  | { readonly type: "whole row" | "empty patch"; readonly name: string }
   | { readonly type: "patch"; readonly name: string; readonly column: number; readonly isRaised: boolean };
 
 const toConstraintKind = (constraint: number): ConstraintKind => ({
@@ -39,10 +39,12 @@ const toConstraintKind = (constraint: number): ConstraintKind => ({
 });
 const PRIMARY_KEY_KIND = toConstraintKind(0);
 const WHOLE_ROW_KIND: UpdateKind = { type: "whole row", name: "whole row" };
+const EMPTY_PATCH_KIND: UpdateKind = { type: "empty patch", name: "empty patch" };
 
 /** The methods of ChangeLog that are needed here. */
 export interface ClassifyingLog {
   readEntries(after: number, to: number): Iterable<{ readonly seq: number; readonly classification?: Classification }>;
+  columnsAddedAfter(seq: number): readonly number[];
 }
 
 /** The newest pending patch of a row's column. `isRaised` is true if no pending patch assigns the column. */
@@ -159,6 +161,8 @@ export class PendingIndex {
         const action = classification.patch[column];
         if (action !== KEEP) this.addUpdate(this.getPatchKind(column, action !== ASSIGN), key!, seq);
       }
+      const isEmpty = classification.patch === KEEP.repeat(classification.patch.length);
+      if (isEmpty && this.log!.columnsAddedAfter(seq).length > 0) this.addUpdate(EMPTY_PATCH_KIND, key!, seq);
     } else if (classification?.kind === "whole row" || op === OP_WITHDRAWN) {
       const [key, ...uniques] = this.computeEntryKeys(row);
       this.addUpdate(WHOLE_ROW_KIND, key!, seq);
@@ -204,6 +208,12 @@ export class PendingIndex {
     return [...found.values()];
   }
 
+  /** Returns a patch that seems to change nothing, but may have reset a column that its trigger lacked. */
+  findEmptyPatch(key: readonly SqlValue[], flushAcks?: FlushAcks): number | undefined {
+    if (!this.updateKinds.has(EMPTY_PATCH_KIND)) return undefined;
+    return this.find(EMPTY_PATCH_KIND, { values: key, collations: this.table.collations }, flushAcks);
+  }
+
   /** Returns the first patch from entry `oldest` on that probably assigns a row's column, or 0 if there is none. */
   findOldestAssignment(key: readonly SqlValue[], column: number, oldest: number): number {
     const hash = hashIndexKey(this.getPatchKind(column, false), { values: key, collations: this.table.collations });
@@ -219,7 +229,7 @@ export class PendingIndex {
     const [patches, wholeRows] = [new Set<number>(), new Set<number>()];
     for (const kind of this.updateKinds) {
       this.find(kind, { values: key, collations: this.table.collations }, flushAcks, (seq) => {
-        (kind.type === "patch" ? patches : wholeRows).add(seq);
+        (kind.type === "whole row" ? wholeRows : patches).add(seq);
         return false;
       });
     }

@@ -19,7 +19,6 @@ const ZERO_TAIL_BYTES = 16;
 /** The methods of ChangeLog that are needed here. */
 interface Log extends ClassifyingLog {
   lowest(): number | undefined;
-  columnsAddedAfter(seq: number): readonly number[];
 }
 
 export class StreamedBlobs {

@@ -111,6 +111,30 @@ test("logs the value of a new column that a remote row resets by taking the UNIQ
   assert.ok(listLosers(b).includes("update/update: 1,new@,old name,old note,unsent"), listLosers(b).join("\n"));
 });
 
+for (const remote of ["DELETE FROM account", "REPLACE INTO account(id, email) VALUES (2, 'old@')"]) {
+  test(`logs an update that resets a column before it is captured, if another node runs ${remote}`, async () => {
+    await using cluster = await startCluster(2);
+    const { a, b } = cluster;
+    a.run(remote);
+    await cluster.exchange([a]);
+    b.run("ALTER TABLE account ADD COLUMN phone; UPDATE account SET phone = 'filled'; UPDATE account SET phone = NULL");
+    b.node.install();
+    await cluster.exchange();
+    assert.deepEqual(b.rows("SELECT * FROM account WHERE id = 1"), []);
+    assert.match(listLosers(b).join("\n"), /^\S+ 1,old@,old name,old note,$/);
+  });
+}
+
+test("an update that changes nothing has no conflict with a delete", async () => {
+  await using cluster = await startCluster(2);
+  const { a, b } = cluster;
+  a.run("DELETE FROM account");
+  await cluster.exchange([a]);
+  b.run("UPDATE account SET name = name");
+  await cluster.exchange();
+  assert.deepEqual([b.rows("SELECT * FROM account"), listLosers(b)], [[], []]);
+});
+
 const UPSERT = "INSERT INTO setting VALUES ('font', ?) ON CONFLICT DO UPDATE SET value = excluded.value";
 
 /** The cluster's write, the returning node's write, and the resulting conflict log. */
