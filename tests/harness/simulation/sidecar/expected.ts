@@ -89,8 +89,8 @@ export class Expected {
   readonly rows = new Map<string, ExpectedRow>();
   /** The nodes that have rebuilt each table in this round. */
   private readonly rebuilders = new Map<string, Set<string>>();
-  /** The columns that several nodes have added and filled in this round. */
-  readonly filledTwice = new Set<string>();
+  /** The columns that several nodes have added and filled in this round, and those nodes. */
+  readonly filledTwice = new Map<string, Release["runners"]>();
   /** The tokens of the rows that a conflicting write has changed in this round. */
   private readonly contested = new Set<string>();
   /** The nodes whose unpublished writes an operator has discarded in this round. */
@@ -211,6 +211,9 @@ export class Expected {
       const difference = `${kind}: ${name} has ${column} = ${value}, not ${allowed.map(String).join(" or ")}${source}`;
       // A row that has arrived after its writer's run of a migration may be filled by the other node's, concurrently.
       const isLateRow = writer !== undefined && (inserter ?? writer) !== writer && former.includes(null);
+      // So may a new row of a node that has not run the migration, if the run that counts has missed that row.
+      const isMissedRow = writer !== undefined && inserter === writer && former.includes(null) &&
+        this.filledTwice.get(column)?.values().every(({ name }) => name !== writer) === true;
       // A step's name is that of the column that it adds, or the value that it writes.
       const isRepeatedLater = writer !== undefined &&
         this.laterReleases.some(({ name, runners }) =>
@@ -219,7 +222,7 @@ export class Expected {
       const isAhead = isRebuiltBesideImage && this.laterReleases.length > 0;
       const isBesideEdit = writer !== undefined && row.unloggedWriters.values().some((other) => other !== writer);
       const mayLose = (isUncaptured && (mayLoseUncaptured || isAhead)) || isRepeatedLater ||
-        (this.filledTwice.has(column) && (isUncaptured || isLateRow || isBesideEdit));
+        (this.filledTwice.has(column) && (isUncaptured || isLateRow || isMissedRow || isBesideEdit));
       return [[difference, mayLose && [...former, MISSING_PARENT].includes(value), column]];
     });
   }

@@ -238,7 +238,7 @@ function runMissingReleases(node: Sidecar): void {
     const sql = `PRAGMA foreign_keys = OFF; BEGIN IMMEDIATE; ${body}; COMMIT; PRAGMA foreign_keys = ON`;
     cluster.ledger.observe(node, () => app.exec(sql));
     node.disk?.beginSync()();
-    for (const column of runners.size > 0 ? fills.keys() : []) cluster.expected.filledTwice.add(column);
+    for (const column of runners.size > 0 ? fills.keys() : []) cluster.expected.filledTwice.set(column, runners);
     runners.add(node);
     cluster.expected.allowUnfilled([...fills.keys()], node.name);
     for (const table of rebuilt) cluster.expected.recordRebuild(table, node.name);
