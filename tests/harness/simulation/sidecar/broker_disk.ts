@@ -3,6 +3,7 @@
  * the first node, the *server*. The nodes must then restart the stream or publish the lost changes again.
  */
 import type { LogFields } from "../../../../src/core/runtime_interface.ts";
+import { decodeMessage } from "../../../../src/wire/message_codec.ts";
 import type { Random } from "../../random.ts";
 import type { SidecarCluster } from "./cluster.ts";
 import { writeConflicts } from "./conflicts.ts";
@@ -87,7 +88,10 @@ export class BrokerDisk {
     for (const { heldPublishes } of nodes) heldPublishes.length = 0;
     cluster.tell("the", "broker gets back its saved disk");
     cluster.counters.add("brokers restored");
+    const unrepeated = this.findUnrepeatedMessage();
     restore();
+    // A node cannot tell such a message from one that the stream has received since the restore.
+    this.mayRefuse ||= !hasServer && unrepeated <= cluster.stream.end;
     broker.up = this.isRecovering = true;
     // A node that still needs a resync looks to the others as if it followed the stream, so none restarts it.
     const lagSql = `SELECT 1 FROM __marmot__cursors WHERE cursor + 1 < ${cluster.stream.state().firstSequence}`;
@@ -97,6 +101,16 @@ export class BrokerDisk {
     // The stream may be restarted without the changes of a node that is away.
     this.mayRefuse ||= returning !== nodes || nodes.some(({ alive }) => alive === undefined);
     for (const node of returning) node.recover();
+  }
+
+  /** Returns the first message that follows a lost one of its node's current epoch, or Infinity. */
+  private findUnrepeatedMessage(): number {
+    const messages = this.cluster.stream.messages.map(({ sequence, data }) => ({ ...decodeMessage(data), sequence }));
+    const rejected = Map.groupBy(messages, ({ origin }) => origin).values().flatMap((all) => {
+      const current = all.filter(({ epoch }) => epoch === all.at(-1)!.epoch);
+      return current.filter(({ number }, i) => i > 0 && number > current[i - 1]!.number + 1);
+    });
+    return Math.min(...rejected.map(({ sequence }) => sequence));
   }
 
   /** The server takes writes before the devices return. */
