@@ -86,15 +86,18 @@ export async function cutPower(candidate: Sidecar, random: Random, step: number)
 
 /**
  * These histories give only one reason for a conflict: the delete of a row that a migration sends. A migration sends
- * the tables that it fills, and the first image of a cluster sends every table. A longer migration also sends columns
- * that it may have dropped and added again; see `findSuspectColumns`.
+ * the tables that it fills or gives a UNIQUE index, and the first image of a cluster sends every table. A longer
+ * migration also sends columns that it may have dropped and added again; see `findSuspectColumns`.
  */
 export function requireNoRepair({ nodes, expected, releases, scenario }: SidecarCluster): void {
   const statements = releases.flatMap(({ statements }) => statements);
-  const filled = statements.flatMap((sql) => /^UPDATE (\w+)/.exec(sql)?.[1] ?? []).map((table) => `'${table}'`);
+  const listTables = (pattern: RegExp) =>
+    statements.flatMap((sql) => pattern.exec(sql)?.[1] ?? []).map((table) => `'${table}'`);
+  const [filled, indexed] = [listTables(/^UPDATE (\w+)/), listTables(/^CREATE UNIQUE INDEX \w+ ON (\w+)/)];
   const maySendAny = (!scenario.hasHistory && releases.length > 1) ||
     statements.filter((sql) => /^(ALTER|CREATE|DROP) /.test(sql)).length > 2;
-  const isSent = `table_name IN (${filled}) OR (${maySendAny} AND id GLOB 'skipped-*${DOUBTFUL_SUFFIX}')`;
+  const isCopied = `(${maySendAny} OR table_name IN (${indexed}))`;
+  const isSent = `table_name IN (${filled}) OR (${isCopied} AND id GLOB 'skipped-*${DOUBTFUL_SUFFIX}')`;
   const isNeedless = `table_name <> '' AND NOT (kind = 'update/delete' AND (${isSent}))`;
   if (expected.hasResync) throw new Violation("needless repair: a node has resynced");
   for (const node of nodes) {
