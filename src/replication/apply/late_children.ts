@@ -86,7 +86,8 @@ export class LateChildren {
     const hasSaved = this.deletedParents.listNames(1).length > 0;
     const isPending = ({ parent, child }: Link) => parent === local.table && this.resolve(child)?.log.lowest();
     if (!hasSaved && !(changes.some(({ op }) => op === OP_DELETE) && this.links.some(isPending))) return [];
-    const [deleted, vacated] = [new Map<string, Values>(), new Set<string>()];
+    // The table does not show yet which rows the earlier changes insert or delete.
+    const [deleted, exists] = [new Map<string, Values>(), new Map<string, boolean>()];
     const forget = (name: string) => {
       deleted.delete(name);
       if (hasSaved) this.deletedParents.delete(name);
@@ -98,9 +99,9 @@ export class LateChildren {
       // A before-image may lie between the two entries.
       const isNext = previous !== undefined && [1, 2].includes(change.seq - previous.seq);
       if (isNext && change.op === OP_UPDATE && change.patch === undefined) {
-        if (this.cascadesUpdates(local.table) || vacated.has(name) || !local.writer.read(key)) forget(previous.name);
+        if (this.cascadesUpdates(local.table) || !(exists.get(name) ?? local.writer.read(key))) forget(previous.name);
       }
-      if (isDelete) vacated.add(name);
+      if (change.patch === undefined && !change.isWithdrawn) exists.set(name, !isDelete);
       const isReinserted = change.op === OP_INSERT && tx.getPendingRows(local)?.findWholeEntry(key) === undefined;
       if (isReinserted || (hasSaved && local.writer.read(key) !== undefined)) forget(name);
       // A repair range has no entry numbers, and its deletes are not the application's.

@@ -147,6 +147,17 @@ const RACES: Record<string, Race> = {
     parent: `${DELETE_PARENT} UPDATE invoice SET code = 'x' WHERE id = 2`,
     expected: APPLIED,
   },
+  "a delete that precedes the update of a row from the same message is not a key change": {
+    schema: UNIQUE_CODE,
+    parent: `INSERT INTO invoice(id) VALUES (9); ${DELETE_PARENT} UPDATE invoice SET code = 'x' WHERE id = 9`,
+    expected: APPLIED,
+    frameBytes: 100_000,
+  },
+  "a parent keeps its late children if it takes a key that the same message has used and freed": {
+    parent:
+      "INSERT INTO invoice(id) VALUES (9); DELETE FROM invoice WHERE id = 9; UPDATE invoice SET id = 9 WHERE id = 1",
+    frameBytes: 100_000,
+  },
   "rebuilding the parent table keeps late children": {
     parent: `${KEYS_OFF} CREATE TABLE copy(id INTEGER PRIMARY KEY, code); INSERT INTO copy SELECT * FROM invoice;
       DELETE FROM invoice; DROP TABLE invoice; ALTER TABLE copy RENAME TO invoice`,
