@@ -44,6 +44,10 @@ export function isIdenticalValue(a: SqlValue, b: SqlValue): boolean {
   return Object.is(a, b);
 }
 
+export function isEqual(row: readonly SqlValue[], other: readonly SqlValue[] | undefined): boolean {
+  return other !== undefined && row.every((value, index) => isIdenticalValue(value, other[index]!));
+}
+
 function sameBytes(a: Uint8Array, b: Uint8Array): boolean {
   if (a.length !== b.length) return false;
   for (let i = 0; i < a.length; i++) if (a[i] !== b[i]) return false;

@@ -16,11 +16,10 @@ import {
 import type { ConflictKind } from "../../sqlite/metadata/conflicts.ts";
 import type { ParkedBatch, ParkedChangeStore } from "../../sqlite/metadata/parked_changes.ts";
 import { rejectRowErrors, RowRejectedError } from "../../sqlite/writer/row_rejection.ts";
-import { type Change, isIdenticalValue, OP_DELETE, OP_UPDATE } from "../../wire/change.ts";
+import { type Change, isEqual, isIdenticalValue, OP_DELETE, OP_UPDATE } from "../../wire/change.ts";
 import { isCounted } from "../../wire/counted_rows.ts";
 import { ASSIGN } from "../../wire/patch.ts";
 import { serializeKey } from "../../wire/row_key.ts";
-import { isEqual } from "../repair/table_diff.ts";
 import type { LostUpdates } from "./conflict_recorder.ts";
 import { CHANGES_PER_STEP } from "./parked_lookahead.ts";
 import type { ChangeSource } from "./precedence.ts";

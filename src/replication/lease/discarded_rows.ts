@@ -8,13 +8,12 @@ import { fold } from "../../sqlite/driver/quote.ts";
 import type { Conflict } from "../../sqlite/metadata/conflicts.ts";
 import { readPositions } from "../../sqlite/metadata/cursors.ts";
 import { REWOUND_FILE } from "../../state/set_aside.ts";
-import { OP_INSERT, type SqlValue, toDisplayValue, toJsonValue, type Values } from "../../wire/change.ts";
+import { isEqual, OP_INSERT, type SqlValue, toDisplayValue, toJsonValue, type Values } from "../../wire/change.ts";
 import { serializeKey } from "../../wire/row_key.ts";
 import { assertNoSilentLoss, describeLoss, Losers } from "../apply/losers.ts";
 import type { TableMapping } from "../apply/table_mapping.ts";
 import { UNKNOWN_ORIGIN } from "../apply/precedence.ts";
 import type { ApplyTransaction } from "../apply/transaction.ts";
-import { isEqual } from "../repair/table_diff.ts";
 import { appendDurably } from "../../runtime/atomic_file.ts";
 
 /** The number of rows that are read at a time. */

@@ -16,6 +16,7 @@ import { resendConflicts } from "../../sqlite/metadata/resync_state.ts";
 import {
   type Change,
   copyValue,
+  isEqual,
   type Key,
   OP_DELETE,
   OP_INSERT,
@@ -29,7 +30,7 @@ import { applyChanges } from "../apply/pipeline.ts";
 import { UNKNOWN_ORIGIN } from "../apply/precedence.ts";
 import { extractKey, type TableMapping, type WriteTarget } from "../apply/table_mapping.ts";
 import type { ApplyTransaction } from "../apply/transaction.ts";
-import { type ChunkUpdate, columnIndexes, createDelete, DiffSource, diffTable, isEqual } from "./table_diff.ts";
+import { type ChunkUpdate, columnIndexes, createDelete, DiffSource, diffTable } from "./table_diff.ts";
 
 const CHUNK_ROWS = 500;
 /** The upper half of the stamp of a republished change, which a node with more lost changes must not take for newer. */

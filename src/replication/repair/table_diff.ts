@@ -10,7 +10,7 @@ import { fold } from "../../sqlite/driver/quote.ts";
 import { readSchema, type Table } from "../../sqlite/catalog/introspect.ts";
 import type { TextEncoding } from "../../sqlite/driver/values.ts";
 import { RowFinder, TableReader } from "../../sqlite/catalog/table_reader.ts";
-import { type Change, isIdenticalValue, OP_DELETE, OP_INSERT, type SqlValue } from "../../wire/change.ts";
+import { type Change, isEqual, OP_DELETE, OP_INSERT, type SqlValue } from "../../wire/change.ts";
 import { LateChildren } from "../apply/late_children.ts";
 import type { PendingRows } from "../apply/pending_rows.ts";
 import { applyChanges } from "../apply/pipeline.ts";
@@ -202,10 +202,6 @@ export function* diffTable(
 /** Returns the index in `source` of each column of `target`. */
 export function columnIndexes(source: Table, target: Table): number[] {
   return target.columns.map((name) => source.columns.findIndex((column) => fold(column) === fold(name)));
-}
-
-export function isEqual(row: readonly SqlValue[], other: readonly SqlValue[] | undefined): boolean {
-  return other !== undefined && row.every((value, index) => isIdenticalValue(value, other[index]!));
 }
 
 /** Returns true if both tables exist and have the same key, constraints and columns, in any column order. */

@@ -11,7 +11,6 @@ import {
   type UndoTriggerOptions,
 } from "../changelog/undo_triggers.ts";
 import { fold, id } from "../driver/quote.ts";
-import { readTriggers } from "../image/local_effects.ts";
 import type { SchemaHistory } from "../metadata/schema_history.ts";
 import { isUndoTrigger } from "../changelog/triggers.ts";
 import { readMetadata, writeMetadata } from "../catalog/internal_tables.ts";
@@ -33,7 +32,12 @@ export function endUndoPause(db: Database): void {
 }
 
 export function hasUndoTriggers(db: Database): boolean {
-  return readTriggers(db).some(({ name }) => isUndoTrigger(name));
+  return listTriggers(db).some(({ name }) => isUndoTrigger(name));
+}
+
+function listTriggers(db: Database): { name: string }[] {
+  const rows = db.prepare("SELECT name FROM main.sqlite_schema WHERE type = 'trigger'").all();
+  return rows.map(([name]) => ({ name: String(name) }));
 }
 
 /** Returns true even if a schema tool has dropped the table or the triggers. */
@@ -47,7 +51,7 @@ export function dropUndoTriggers(db: Database, objects: readonly { readonly name
 }
 
 export function dropUndoObjects(db: Database): void {
-  dropUndoTriggers(db, readTriggers(db));
+  dropUndoTriggers(db, listTriggers(db));
   db.exec(`DROP TABLE IF EXISTS main.${UNDO_TABLE}`);
 }
 

@@ -4,13 +4,7 @@
  * rows that change during the comparison are rechecked under the write lock.
  */
 import { overwriteRows } from "../../../replication/apply/pipeline.ts";
-import {
-  columnIndexes,
-  DiffSource,
-  diffTable,
-  haveSameSchema,
-  isEqual,
-} from "../../../replication/repair/table_diff.ts";
+import { columnIndexes, DiffSource, diffTable, haveSameSchema } from "../../../replication/repair/table_diff.ts";
 import { type ColumnMapping, type LocalTable, TableMapping } from "../../../replication/apply/table_mapping.ts";
 import type { ChangeStream } from "../../../core/change_stream_interface.ts";
 import type { Database } from "../../../core/database_interface.ts";
@@ -38,7 +32,7 @@ import { isCounted } from "../../../wire/counted_rows.ts";
 import { fold } from "../../../sqlite/driver/quote.ts";
 import { RestoreBarrierStore } from "../../../sqlite/metadata/restore_barriers.ts";
 import { readSchema, schemaVersion, type Table } from "../../../sqlite/catalog/introspect.ts";
-import { type Change, OP_DELETE, OP_INSERT, OP_UPDATE, type SqlValue } from "../../../wire/change.ts";
+import { type Change, isEqual, OP_DELETE, OP_INSERT, OP_UPDATE, type SqlValue } from "../../../wire/change.ts";
 import { serializeKey } from "../../../wire/row_key.ts";
 import { isReadOnlyReplica } from "../../../sqlite/changelog/read_only_triggers.ts";
 import { waitForCommit } from "../../../state/commit_request.ts";
