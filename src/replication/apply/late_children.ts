@@ -19,7 +19,7 @@ const MAX_EARLIER_CHILDREN = 100;
 interface LateChild {
   readonly name: string;
   readonly parentKey: Values;
-  /** True for an older row that has only moved to the parent. It is reported, and never changed. */
+  /** True if the row is older and has only moved, or the parent may have a new key. It is reported, and never changed. */
   readonly hasMoved?: boolean;
 }
 
@@ -62,13 +62,13 @@ export class LateChildren {
       this.save(link.parent, late, { time, winnerNode: nodeId, loserNode: node, mayCascade: true });
     }
     const links = this.links.filter(({ parent }) => parent === table);
-    const keys = links.length === 0 ? [] : this.trackDeletes(tx, changes, target, origin);
+    const [keys = [], doubtful] = links.length === 0 ? [] : this.trackDeletes(tx, changes, target, origin);
     // A snapshot does not show why a row is missing.
     if (keys.length === 0 || (kind === "snapshot" && this.cascadesUpdates(table))) return;
     const mayCascade = kind !== "snapshot" || table.uniques.length === 0;
     const late = links.flatMap((link) => this.findPending(tx, link, keys)).filter(({ parentKey }) =>
       local.writer.read(parentKey) !== undefined && tx.getPendingRows(local)?.classify(parentKey) !== "insert or delete"
-    );
+    ).map((child) => doubtful?.has(nameRow(table, child.parentKey)) ? { ...child, hasMoved: true } : child);
     this.save(table, late, { time, winnerNode: node, loserNode: nodeId, mayCascade });
   }
 
@@ -76,20 +76,23 @@ export class LateChildren {
     return this.links.some(({ parent, onUpdate }) => parent === table && onUpdate === "CASCADE");
   }
 
-  /** Returns the keys that the changes leave deleted, and forgets the earlier deletes of rows that have returned. */
+  /**
+   * Returns the keys that the changes leave deleted, and forgets the earlier deletes of rows that have returned.
+   * `doubtful` names the deleted rows whose key may only have changed.
+   */
   private trackDeletes(
     tx: ApplyTransaction,
     changes: readonly Change[],
     { local, mapping }: WriteTarget,
     { kind }: ChangeOrigin,
-  ): Values[] {
+  ): [keys: Values[], doubtful?: ReadonlySet<string>] {
     const hasSaved = this.deletedParents.listNames(1).length > 0;
     const isPending = ({ parent, child }: Link) => parent === local.table && this.resolve(child)?.log.lowest();
-    if (!hasSaved && !(changes.some(({ op }) => op === OP_DELETE) && this.links.some(isPending))) return [];
-    // The table does not show yet which rows the earlier changes insert or delete.
-    const [deleted, exists] = [new Map<string, Values>(), new Map<string, boolean>()];
+    if (!hasSaved && !(changes.some(({ op }) => op === OP_DELETE) && this.links.some(isPending))) return [[]];
+    const [deleted, vacated, doubtful] = [new Map<string, Values>(), new Set<string>(), new Set<string>()];
     const forget = (name: string) => {
       deleted.delete(name);
+      doubtful.delete(name);
       if (hasSaved) this.deletedParents.delete(name);
     };
     for (const change of changes) {
@@ -98,17 +101,19 @@ export class LateChildren {
       const isDelete = change.op === OP_DELETE;
       // A before-image may lie between the two entries.
       const isNext = previous !== undefined && [1, 2].includes(change.seq - previous.seq);
-      if (isNext && change.op === OP_UPDATE && change.patch === undefined) {
-        if (this.cascadesUpdates(local.table) || !(exists.get(name) ?? local.writer.read(key))) forget(previous.name);
+      const isWholeUpdate = isNext && change.op === OP_UPDATE && change.patch === undefined;
+      if (isWholeUpdate && (this.cascadesUpdates(local.table) || vacated.has(name) || !local.writer.read(key))) {
+        doubtful.add(previous.name);
+        if (hasSaved) this.deletedParents.delete(previous.name);
       }
-      if (change.patch === undefined && !change.isWithdrawn) exists.set(name, !isDelete);
+      if (isDelete) vacated.add(name);
       const isReinserted = change.op === OP_INSERT && tx.getPendingRows(local)?.findWholeEntry(key) === undefined;
       if (isReinserted || (hasSaved && local.writer.read(key) !== undefined)) forget(name);
       // A repair range has no entry numbers, and its deletes are not the application's.
       if (isDelete && (change.seq > 0 || kind === "snapshot")) deleted.set(name, key);
       this.lastDeletes.set(local.table, isDelete ? { name, seq: change.seq } : undefined);
     }
-    return [...deleted.values()];
+    return [[...deleted.values()], doubtful];
   }
 
   /** Returns the rows to which a pending entry has given one of these parents. */

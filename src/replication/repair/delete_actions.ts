@@ -23,7 +23,7 @@ const MAX_WAIT_MS = 600_000;
 const PAUSE_FACTOR = 10;
 const POLL_INTERVAL_MS = 100;
 const MAX_LOCK_MS = 50;
-const KEPT_REASON = "the row may be older than the delete or has children of its own, or the conflict log is full";
+const KEPT_REASON = "the row has children or may be older, its parent may have a new key, or the conflict log is full";
 
 type Row = readonly SqlValue[];
 type Cause = Pick<DeletedParent, "winnerNode" | "loserNode">;

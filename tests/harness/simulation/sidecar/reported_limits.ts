@@ -42,6 +42,10 @@ function isReported(difference: string, reports: readonly Report[]): boolean {
   const mayHaveReusedId = /^value changed: (post|comment) \S+ \(inserted by n1\)/.test(difference);
   if (mayHaveReusedId && reports.some(({ message }) => /IDs were used again/.test(String(message)))) return true;
 
+  const [, orphan] = /^update lost: (\w+) .* from ON DELETE SET NULL$/.exec(difference) ??
+    /^delete lost: (\w+) .* deleted by ON DELETE CASCADE$/.exec(difference) ?? [];
+  if (orphan && has("delete_action_rejected", orphan)) return true;
+
   const [, filled] = /^(?:value changed|update lost): (\w+)/.exec(difference) ?? [];
   if (filled) return find("rows_do_not_fit", filled).some(({ isRestored }) => isRestored);
 

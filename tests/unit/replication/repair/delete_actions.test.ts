@@ -147,10 +147,8 @@ const RACES: Record<string, Race> = {
     parent: `${DELETE_PARENT} UPDATE invoice SET code = 'x' WHERE id = 2`,
     expected: APPLIED,
   },
-  "a delete that precedes the update of a row from the same message is not a key change": {
-    schema: UNIQUE_CODE,
-    parent: `INSERT INTO invoice(id) VALUES (9); ${DELETE_PARENT} UPDATE invoice SET code = 'x' WHERE id = 9`,
-    expected: APPLIED,
+  "a parent keeps its late children if it replaces a row of the same message": {
+    parent: "INSERT INTO invoice(id) VALUES (9); UPDATE OR REPLACE invoice SET id = 9 WHERE id = 1",
     frameBytes: 100_000,
   },
   "a parent keeps its late children if it takes a key that the same message has used and freed": {
@@ -178,6 +176,17 @@ for (const [name, race] of Object.entries(RACES)) {
     }
   });
 }
+
+test("late children are kept and reported if their parent's delete may be a key change", async () => {
+  await using cluster = await startCluster(SHOP + UNIQUE_CODE);
+  const { members: [a, b], sync } = cluster;
+  a!.run(`INSERT INTO invoice(id) VALUES (9); ${DELETE_PARENT} UPDATE invoice SET code = 'x' WHERE id = 9`);
+  b!.run(ADD_CHILDREN);
+  await sync([a!]);
+  await sync();
+  for (const member of cluster.members) assert.deepEqual(readChildren(member), [[1], [1]]);
+  assert.ok(hasReportedOrphans(b!));
+});
 
 test("a moved row is reported, and keeps its children, also in a table without a key", async () => {
   for (const first of [0, 1]) {
