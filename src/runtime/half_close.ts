@@ -1,9 +1,7 @@
 /** Closes the sending side of a socket, on every supported runtime. */
 
-type Handle = Record<symbol, { closeWrite?(): Promise<void> } | undefined>;
-
 interface Socket {
-  readonly _handle?: Handle | null;
+  readonly _handle?: Record<symbol, { closeWrite?(): Promise<void> } | undefined> | null;
   end(): unknown;
   destroy(error: Error): unknown;
 }

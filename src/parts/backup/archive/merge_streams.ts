@@ -8,8 +8,6 @@ import type { ArchiveEntry, Positions } from "./segment.ts";
 const READ_BYTES = 4 * 1024 * 1024;
 const MIN_READ_BYTES = 64 * 1024;
 
-type ShardMessage = Omit<ArchiveEntry, "time">;
-
 /**
  * Yields the messages after `from`, up to and including the sequences in `to`.
  * @throws StreamGapError if a message has been deleted, or BrokerUnreachableError if a read returns no messages.
@@ -18,7 +16,7 @@ export async function* mergeStreams(
   streams: readonly ArchivedStream[],
   from: Positions,
   to: readonly number[],
-): AsyncGenerator<ShardMessage> {
+): AsyncGenerator<Omit<ArchiveEntry, "time">> {
   const maxBytes = Math.max(MIN_READ_BYTES, READ_BYTES / streams.length);
   const buffers: StreamMessage[][] = streams.map(() => []);
   const next = from.map(({ sequence }) => sequence + 1);
