@@ -31,12 +31,12 @@ const GATEWAY_TIMEOUT_MS = 2_000;
 const STORE_TIMEOUT_MS = 4_000;
 /** A check that ends this much later than it was due shows that the machine was suspended. */
 const OVERDUE_MS = GATEWAY_TIMEOUT_MS + STORE_TIMEOUT_MS + 1_500;
+/** A machine that has just resumed may lack its network, so it repeats an unanswered check. */
+const REPEATS_AFTER_RESUME = 2;
 const CHECKING: Obstacle = {
   ...temporary("this node is checking whether another has taken over. Try again."),
   graceMs: OVERDUE_MS + CHECK_INTERVAL_MS,
 };
-
-type GatewayAddress = Pick<Invitation, "addresses" | "authority">;
 
 /** @throws MarmotError (refused) if this node has learned of a takeover */
 export function requireNoSuccessor(dbPath: string): void {
@@ -63,7 +63,7 @@ function readOwnBroker(folder: string): { readonly id: string; readonly members:
 }
 
 /** Returns the IDs of the brokers that a gateway's node has replaced, or undefined if it does not respond. */
-function listReplaced({ addresses, authority }: GatewayAddress): Promise<readonly string[] | undefined> {
+function listReplaced(addresses: readonly string[], authority: string): Promise<readonly string[] | undefined> {
   const signal = AbortSignal.timeout(GATEWAY_TIMEOUT_MS);
   const ask = async (address: string) => {
     signal.throwIfAborted();
@@ -75,11 +75,11 @@ function listReplaced({ addresses, authority }: GatewayAddress): Promise<readonl
 }
 
 /** Returns true if this node's broker was replaced, which it may learn only from the gateway of its new invitation. */
-export async function wasTakenOver(folder: string, invitation: Invitation): Promise<boolean> {
+export async function wasTakenOver(folder: string, { addresses, authority }: Invitation): Promise<boolean> {
   if (readSuccessor(folder) !== undefined) return true;
   const own = readOwnBroker(folder);
-  if (own === undefined || !(await listReplaced(invitation))?.includes(own.id)) return false;
-  recordSuccessor(folder, `the node at ${invitation.addresses[0]}`);
+  if (own === undefined || !(await listReplaced(addresses, authority))?.includes(own.id)) return false;
+  recordSuccessor(folder, `the node at ${addresses[0]}`);
   return true;
 }
 
@@ -94,6 +94,7 @@ export class TakeoverWatch {
   private cluster: string | undefined;
   /** On the wall clock, because the monotonic one stops while the machine is suspended. */
   private overdueAt = Infinity;
+  private repeats = 0;
 
   constructor(private readonly dbPath: string, private readonly runtime: Runtime) {
     this.folder = resolveDatabasePaths(dbPath).folder;
@@ -127,7 +128,10 @@ export class TakeoverWatch {
   private async check(): Promise<number> {
     const startedAt = Date.now();
     const { id = "", members = [] } = readOwnBroker(this.folder) ?? {};
-    const successor = this.successor = await this.findSuccessor(id, members);
+    const reports = members.length === 0 ? [] : await this.askMembers(members);
+    const isUnanswered = reports.includes(undefined);
+    const member = members.find((_, index) => reports[index]?.includes(id));
+    const successor = this.successor = member?.name ?? (isUnanswered ? await this.askStore(id) : undefined);
     if (successor !== undefined) {
       this.close();
       this.failure.resolve(takenOverError(successor));
@@ -135,20 +139,19 @@ export class TakeoverWatch {
     }
     // The silence of the others proves nothing if this machine was suspended during the check.
     if (Date.now() - startedAt > OVERDUE_MS) return 0;
+    if (isUnanswered && Date.now() > this.overdueAt && this.repeats++ < REPEATS_AFTER_RESUME) return CHECK_INTERVAL_MS;
+    this.repeats = 0;
     const delayMs = members.length === 0 ? IDLE_INTERVAL_MS : CHECK_INTERVAL_MS * members.length;
     this.overdueAt = members.length === 0 ? Infinity : Date.now() + delayMs + OVERDUE_MS;
     return alignDelay(this.runtime.clock.now(), delayMs);
   }
 
-  private async findSuccessor(id: string, members: readonly Member[]): Promise<string | undefined> {
-    if (members.length === 0) return undefined;
+  private askMembers(members: readonly Member[]): Promise<(readonly string[] | undefined)[]> {
     const gateways = [...this.addressBook.read(), ...new ClusterPlanStore(this.folder).candidates];
-    const reports = await Promise.all(members.map(({ key }) => {
+    return Promise.all(members.map(({ key }) => {
       const gateway = gateways.find((known) => known.key === key);
-      return gateway && listReplaced(gateway);
+      return gateway && listReplaced(gateway.addresses, gateway.authority);
     }));
-    const successor = members.find((_, index) => reports[index]?.includes(id));
-    return successor?.name ?? (reports.includes(undefined) ? await this.askStore(id) : undefined);
   }
 
   private async askStore(id: string): Promise<string | undefined> {

@@ -1,5 +1,6 @@
 /** Follows docs/operate/two-machines.md although the first machine is still running. */
 import assert from "node:assert/strict";
+import { setTimeout as sleep } from "node:timers/promises";
 import { EXIT } from "../../src/core/errors.ts";
 import { type Machine } from "../harness/machines.ts";
 import {
@@ -10,6 +11,8 @@ import {
   TAKE_OVER,
   TAKEN_OVER,
 } from "../harness/two_machines.ts";
+
+const NETWORK_DELAY_MS = 2_500;
 
 /** Cuts off the first machine, which keeps running, and stops the second. */
 async function cutOffFirst(deployment: Deployment, first: Machine, second: Machine): Promise<void> {
@@ -41,9 +44,11 @@ pairTest("site", "confirms nothing on a suspended first machine", async (deploym
   await second.run(TAKE_OVER);
   await deployment.boot(second);
   await deployment.serve(second);
-  await first.reconnect();
   const writing = deployment.write(first);
   deployment.service(first).signal("SIGCONT");
+  // Its network returns too late for the first check.
+  await sleep(NETWORK_DELAY_MS);
+  await first.reconnect();
   assert.equal(await writing, undefined);
   await deployment.service(first).waitFor(TAKEN_OVER);
   await deployment.assertAllComplete(second);

@@ -17,6 +17,7 @@ import { createRecordingLog } from "../../harness/recording_log.ts";
 import { tempFolder } from "../../harness/tmp.ts";
 
 const TAKEN_OVER = /second took over the cluster/;
+const CHECKING = /checking whether another has taken over/;
 
 /** A first node whose member has no gateway. Its periodic check runs only when the test calls `tick`. */
 async function setUp() {
@@ -36,6 +37,7 @@ async function setUp() {
   const sleep = (_: number, signal: AbortSignal) => untilAborted(new Promise<void>((r) => sleepers.push(r)), signal);
   const system = systemRuntime(createRecordingLog());
   const watch = new TakeoverWatch(dbPath, { ...system, clock: { now: () => system.clock.now(), sleep } });
+  const waitForSleep = () => waitUntil("the watch sleeps", () => Promise.resolve(sleepers.length > 0));
   return {
     folder,
     dbPath,
@@ -43,8 +45,9 @@ async function setUp() {
     watch,
     takeOverFrom: (authority: string) =>
       announceTakeover(store, CLUSTER, computeBrokerId(authority), { node: "b", location: "second" }, SIGNAL),
+    waitForSleep,
     async tick() {
-      await waitUntil("the watch sleeps", () => Promise.resolve(sleepers.length > 0));
+      await waitForSleep();
       sleepers.pop()!();
     },
     async [Symbol.asyncDispose]() {
@@ -75,15 +78,37 @@ test("a running node stops after a takeover, and remembers it without the store"
   assert.throws(() => requireNoSuccessor(world.dbPath), TAKEN_OVER);
 });
 
-test("a node that was suspended begins no write until it has checked again", async () => {
+test("a node that was suspended begins no write until three checks were unanswered", async () => {
+  await using world = await setUp();
+  await world.watch.start(world.store);
+  const { now } = Date;
+  try {
+    for (const suspendedMs of [60_000, 120_000]) {
+      Date.now = () => now() + suspendedMs;
+      for (let check = 0; check < 3; check++) {
+        assert.match(world.watch.findObstacle()!.cause, CHECKING);
+        await world.tick();
+        await world.waitForSleep();
+      }
+      assert.equal(world.watch.findObstacle(), undefined);
+    }
+  } finally {
+    Date.now = now;
+  }
+});
+
+test("a resumed node begins no write if only its second check finds the takeover", async () => {
   await using world = await setUp();
   await world.watch.start(world.store);
   const { now } = Date;
   Date.now = () => now() + 60_000;
   try {
-    assert.match(world.watch.findObstacle()!.cause, /checking whether another has taken over/);
     await world.tick();
-    await waitUntil("writes resume", () => Promise.resolve(world.watch.findObstacle() === undefined));
+    await world.waitForSleep();
+    assert.match(world.watch.findObstacle()?.cause ?? "", CHECKING);
+    await world.takeOverFrom("first");
+    await world.tick();
+    assert.match((await world.watch.failed).message, TAKEN_OVER);
   } finally {
     Date.now = now;
   }
