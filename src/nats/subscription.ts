@@ -41,9 +41,6 @@ export interface Delivery {
   readonly pending: number;
 }
 
-/** A queued message, or a flow control request that the server sent between messages. */
-type QueueEntry = { readonly message: StreamMessage } | { readonly flowControl: Msg };
-
 /** Returns an error if a message is missing from the stream. Rejects if that cannot be determined. */
 export type GapCheck = (sequence: number, received: number) => Promise<StreamGapError | undefined>;
 
@@ -71,7 +68,8 @@ export interface SubscriptionSource {
  * bounds the total across shards.
  */
 export class PushSubscription implements Subscription {
-  readonly #queue: QueueEntry[] = [];
+  /** The messages, and the flow control requests that the server has sent between them. */
+  readonly #queue: ({ readonly message: StreamMessage } | { readonly flowControl: Msg })[] = [];
   /** Index of the first queue entry that has not been returned. It is nonzero only during a read. */
   #head = 0;
   /** The number of queue entries that are messages. */

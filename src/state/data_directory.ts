@@ -71,7 +71,6 @@ export function removeDatabase(path: string): void {
  * is unlinked first, so nothing remains if Marmot is killed and a new file at the same path is not affected.
  */
 export async function removeDatabaseGradually(path: string, clock: Clock, signal: AbortSignal): Promise<void> {
-  const neverAborted = new AbortController().signal;
   let size = statSync(path, { throwIfNoEntry: false })?.size ?? 0;
   if (size <= TRUNCATE_STEP_BYTES) return removeDatabase(path);
   using file = closeOnExit(openSync(path, "r+"));
@@ -79,7 +78,7 @@ export async function removeDatabaseGradually(path: string, clock: Clock, signal
   while (size > TRUNCATE_STEP_BYTES && !signal.aborted) {
     size -= TRUNCATE_STEP_BYTES;
     ftruncateSync(file.descriptor, size);
-    await clock.sleep(TRUNCATE_PAUSE_MS, neverAborted);
+    await clock.sleep(TRUNCATE_PAUSE_MS, new AbortController().signal);
   }
 }
 
