@@ -150,6 +150,23 @@ for (const directory of ["old", "current", "no"] as const) {
   });
 }
 
+test("an old file does not publish a rebuild's value over a later edit of a row whose update was in flight", async () => {
+  await using pair = await startPair();
+  const { server, device, write, migrate, device: { world } } = pair;
+  await pair.assertRightAfterReturn();
+  const sent = world.stream.end;
+  write(device, "UPDATE item SET title = 'sent' WHERE code = 'a'");
+  device.alive!.fileChanged(false);
+  while (world.stream.end === sent) await world.run(1);
+  migrate(device, REBUILD);
+  saveDisk(device);
+  await pair.assertRightAfterReturn();
+  write(server, "UPDATE item SET label = NULL WHERE code = 'a'");
+  await pair.assertRightAfterReturn();
+  restoreDisk(device, "old");
+  await pair.assertRightAfterReturn();
+});
+
 const insertMany = (prefix: string) =>
   `WITH n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 270) INSERT INTO item(code) SELECT '${prefix}' || i FROM n`;
 const addColumn = (name: string) => `ALTER TABLE item ADD COLUMN ${name}; UPDATE item SET ${name} = upper(code)`;

@@ -32,6 +32,7 @@ import { type Cursor, CursorStore, readPartiallyAppliedShards } from "../../sqli
 import { StreamHash } from "../../sqlite/metadata/stream_hash.ts";
 import { RowRejectedError } from "../../sqlite/writer/row_rejection.ts";
 import { fold } from "../../sqlite/driver/quote.ts";
+import { readPendingMigration } from "../../sqlite/metadata/pending_migration.ts";
 import type { RestoreBarrierStore } from "../../sqlite/metadata/restore_barriers.ts";
 import { schemaVersion } from "../../sqlite/catalog/introspect.ts";
 import { type AppliedLog, identifyChange } from "../../state/applied_log.ts";
@@ -393,7 +394,10 @@ export class Applier {
       if (target.kind !== "write") continue;
       const pending = localEntries.logs.get(target.local.log);
       const changes = item.changes.changes.filter(({ seq }) => pending?.has(seq));
-      tx.updates.checkAddedColumns(changes, target.local, target.mapping);
+      // An image decides about the values that a rebuild has filled in. A patch would pass them off as edits.
+      const awaitsImage = tx.uncaptured.getRows(target.local.table.name)?.findGap() &&
+        readPendingMigration(this.options.db);
+      if (!awaitsImage) tx.updates.checkAddedColumns(changes, target.local, target.mapping);
       if (target.local.log.sumColumns.length > 0 && this.parkedTables.has(target.local.table.name)) {
         this.sums.openAccounts({ ...target, pending: tx.getPendingRows(target.local) }, changes);
       }
