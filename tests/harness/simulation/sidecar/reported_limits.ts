@@ -6,7 +6,33 @@ export type Report = LogFields & { readonly isRestored: boolean };
 
 /** Returns true if the events of a round explain every line of its failure. */
 export function isReportedLimit(failure: string, reports: readonly Report[]): boolean {
-  return isRejectedInsert(failure, reports) || failure.split("\n").every((line) => isReported(line, reports));
+  if ([isRejectedInsert, isUndoneByRepetition, isFalseRename].some((isLimit) => isLimit(failure, reports))) return true;
+  return failure.split("\n").every((line) => isReported(line, reports));
+}
+
+/**
+ * Recognizes one write that a node has lost after repeating a rebuild: an insert under a deleted row's ID, or an edit of
+ * a new column in its own row, which the first run has missed. Unless the conflict log has it, a second line follows.
+ */
+function isUndoneByRepetition(failure: string, reports: readonly Report[]): boolean {
+  const [, table, writer] = /^row lost: (post|comment) \S+ \(inserted by (\w+)\)$/.exec(failure) ??
+    /^update lost: (\w+) \S+ \(inserted by (\w+)\) has m\d+\w = null, not \S+ from \2$/.exec(failure) ?? [];
+  const own = reports.filter(({ reporter }) => reporter === writer);
+  return own.some(({ code, conflicts }) => code === "migration_repeated" && Number(conflicts) > 0) &&
+    own.some(({ code, tables }) =>
+      code === "uncaptured_writes_replaced" && String(tables).split(", ").includes(table!)
+    );
+}
+
+/** Recognizes a dropped column's value in an added column, if a node has taken the two columns for one renamed column. */
+function isFalseRename(failure: string, reports: readonly Report[]): boolean {
+  const [changed = "", lost = "", ...others] = failure.split("\n");
+  const [, table, token, added, value] = /^value changed: (\w+) (\S+) .*has (\w+) = (\S+),/.exec(changed) ?? [];
+  const [, dropped] = /^lost silently: (\w+) /.exec(lost) ?? [];
+  return others.length === 0 && lost.startsWith(`lost silently: ${dropped} = ${value} of ${table} ${token},`) &&
+    reports.some((one) =>
+      one.code === "column_renamed" && one.table === table && one.reason === `renamed from ${dropped} to ${added}`
+    );
 }
 
 /** Recognizes one post that its own node could not fit into a migration, and its orphans. It must be in the conflict log. */
