@@ -166,6 +166,8 @@ export class Expected {
       this.compareRow(row, found.get(row.token) ?? []).flatMap(([difference, isExcused, column]) => {
         const isInCopy = listCopies(row, column).some((copy) => row.isKeptIn(copy, column));
         if ((found.get(row.token)?.length ?? 0) < 2 && isInCopy) return [];
+        // A reported limit may accept a lost row, and the ledger does not know the rows that no trigger has captured.
+        if (!found.has(row.token) && !isLogged(row)) return `not logged: ${difference}`;
         if (!isExcused && !this.mayBeDiscarded(row, column)) return difference;
         return isLogged(row) ? [] : `not logged: ${difference}`;
       });

@@ -12,7 +12,7 @@ export function isReportedLimit(failure: string, reports: readonly Report[]): bo
 
 /**
  * Recognizes one write that a node has lost after repeating a rebuild: an insert under a deleted row's ID, or an edit of
- * a new column in its own row, which the first run has missed. Unless the conflict log has it, a second line follows.
+ * a new column in its own row, which the first run has missed. An unlogged write has another failure text.
  */
 function isUndoneByRepetition(failure: string, reports: readonly Report[]): boolean {
   const [, table, writer] = /^row lost: (post|comment) \S+ \(inserted by (\w+)\)$/.exec(failure) ??
