@@ -82,7 +82,7 @@ spec:
                     app: app
       initContainers:
         - name: marmot
-          image: registry.example/marmot:0.12.0
+          image: registry.example/marmot:0.13.0
           restartPolicy: Always
           command: ["sh", "-c"]
           args:
