@@ -33,7 +33,7 @@ const SETTINGS = {
 export const GHOST_SCENARIO: Scenario = {
   name: "ghost",
   application: "Ghost",
-  setup: "`--exclusive` and proxy",
+  setup: "Proxy, `--exclusive`",
   supported: true,
   run: (context) => runWithFaults(context, installGhost),
 };

@@ -13,7 +13,7 @@ import type { Site } from "./site.ts";
 export const HUEY_SCENARIO: Scenario = {
   name: "huey",
   application: "huey",
-  setup: "Proxy; consumer under a named lock",
+  setup: "Proxy",
   supported: true,
   run: (context) => runWithFaults(context, installHuey),
 };
@@ -21,7 +21,7 @@ export const HUEY_SCENARIO: Scenario = {
 export const SERVED_HUEY_SCENARIO: Scenario = {
   ...HUEY_SCENARIO,
   name: "huey-serve",
-  setup: "`serve`; consumer under `--with-lease`",
+  setup: "Site",
   isServed: true,
 };
 

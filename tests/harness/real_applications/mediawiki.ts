@@ -19,7 +19,7 @@ const SEARCH = `${QUERY}&list=search&srwhat=text&srprop=&srsearch=`;
 export const MEDIAWIKI_SCENARIO: Scenario = {
   name: "mediawiki-serve",
   application: "MediaWiki",
-  setup: "`serve`, with searches",
+  setup: "Site",
   supported: true,
   isServed: true,
   run: (context) => runWithFaults(context, installMediaWiki),

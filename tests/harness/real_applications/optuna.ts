@@ -15,14 +15,14 @@ export const OPTUNA_SCENARIOS: readonly Scenario[] = [
   {
     ...COMMON,
     name: "optuna",
-    setup: "No proxy; one study per node",
+    setup: "Sidecar, a study per node",
     supported: true,
     run: (context) => runTrials(context, { a: "study-a", b: "study-b", c: "study-c" }),
   },
   {
     ...COMMON,
     name: "optuna-shared-study",
-    setup: "No proxy; all nodes share one study",
+    setup: "Sidecar, one shared study",
     supported: false,
     run: (context) => runTrials(context, { a: "shared", b: "shared", c: "shared" }),
   },
@@ -36,9 +36,12 @@ async function runTrials(context: ScenarioContext, studies: Record<NodeName, str
   for (const node of ["b", "c"] as const) await deployment.startNode(node);
   const drivers = { a, b: await startDriver("b", context), c: await startDriver("c", context) };
 
-  // The rebuild drops AUTOINCREMENT, and Marmot must add it again.
+  // The schema is replicated, so the guide migrates one node first. The others must then find nothing to do.
+  await a("upgrade");
+  await deployment.settle();
   await onEveryNode(async (node) => {
     await drivers[node]("upgrade");
+    // The rebuild drops AUTOINCREMENT, and Marmot must add it again.
     await waitUntil(`IDs cannot collide on node ${node}`, async () => (await deployment.doctor(node)).errors === 0);
   });
   for (const study of new Set(Object.values(studies))) await a("create_study", { study });

@@ -14,7 +14,7 @@ import { createUpload, describeUpload, readUploads } from "./uploads.ts";
 export const RAILS_LAYOUT_SCENARIO: Scenario = {
   name: "rails-layout-serve",
   application: "Rails",
-  setup: "`serve`, with four databases, uploads and a worker",
+  setup: "Site",
   supported: true,
   isServed: true,
   run: (context) => runWithFaults(context, installSite),

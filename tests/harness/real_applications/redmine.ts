@@ -21,7 +21,7 @@ const TREE_INTERVAL = 15;
 export const REDMINE_SCENARIO: Scenario = {
   name: "redmine-serve",
   application: "Redmine",
-  setup: "`serve`, with uploads",
+  setup: "Site",
   isServed: true,
   supported: true,
   run: (context) => runWithFaults(context, installRedmine),

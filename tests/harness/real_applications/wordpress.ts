@@ -19,7 +19,7 @@ const POSTS_PER_TITLE = 6;
 export const WORDPRESS_SCENARIO: Scenario = {
   name: "wordpress-serve",
   application: "WordPress",
-  setup: "`serve`, with uploads",
+  setup: "Site",
   isServed: true,
   supported: true,
   run: (context) => runWithFaults(context, installWordPress),
