@@ -2,7 +2,7 @@
 import { existsSync, readFileSync } from "node:fs";
 import { join } from "node:path";
 import { PROJECT } from "../runtime.ts";
-import { describeAnomalies, type ScenarioResult } from "./scenario.ts";
+import type { ScenarioResult } from "./scenario.ts";
 
 export const RESULTS_FILE = join(PROJECT, "docs", "test-results", "applications.json");
 export const APPLICATIONS_PAGE = join(PROJECT, "docs", "reference", "applications.md");
@@ -19,25 +19,28 @@ export function readSavedResults(): ScenarioResult[] {
 export function renderCompatibility(page: string, results: readonly ScenarioResult[]): string {
   if (!BLOCK.test(page)) throw new Error("Cannot generate the table: the page has no <!-- results --> block.");
   const commits = [...new Set(results.map(({ commit }) => commit))];
-  const parts = [`One run each, on commit ${commits.join(", ")}:`, renderTable(results)];
+  const parts = [`One run each, with the tests of commit ${commits.join(" or ")}:`, renderTable(results)];
   return page.replace(BLOCK, () => `<!-- results -->\n\n${parts.join("\n\n")}\n\n<!-- end -->`);
 }
 
 function renderTable(results: readonly ScenarioResult[]): string {
-  const header = ["Application", "Setup", "Confirmed writes", "Lost", "Other effects"];
-  const rows = results.map(({ application, version, setup, confirmed, lost, anomalies, sideEffects, doctorErrors }) => [
-    `[${application}](../site/recipes.md#${application.toLowerCase()}) ${version}`,
-    setup,
-    String(confirmed),
-    String(lost.length),
-    [
-      ...describeAnomalies({ ...anomalies, ...sideEffects }),
-      ...doctorErrors.map((kind) => `\`doctor\` reports \`${kind}\``),
-    ]
-      .join(", ") || "None found",
-  ]);
+  const header = ["Application", "Setup", "Confirmed", "Lost", "Unconfirmed", "Other effects"];
+  const rows = results.map((result) => {
+    const { application, version, setup, confirmed, lost, unconfirmed: { rejected, unknown, refused } } = result;
+    const link = `[${application}](../site/recipes.md#${application.toLowerCase()}) ${version}`;
+    const counts = [confirmed, lost.length, rejected + unknown + refused];
+    return [link, setup, ...counts.map(String), describeEffects(result)];
+  });
   // The columns are padded as `deno fmt` would pad them.
   const widths = header.map((_, column) => Math.max(...[header, ...rows].map((row) => row[column]!.length)));
   return [header, widths.map((width) => "-".repeat(width)), ...rows]
     .map((row) => `| ${row.map((cell, column) => cell.padEnd(widths[column]!)).join(" | ")} |`).join("\n");
+}
+
+function describeEffects({ anomalies, sideEffects, doctorErrors }: ScenarioResult): string {
+  const found = Object.entries({ ...anomalies, ...sideEffects }).filter(([, count]) => count > 0);
+  return [
+    ...found.map(([text, count]) => `${text}: ${count}`),
+    ...doctorErrors.map((kind) => `\`doctor\` reports \`${kind}\``),
+  ].join("; ") || "none";
 }
