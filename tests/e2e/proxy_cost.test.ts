@@ -20,6 +20,8 @@ const MAX_CALLS = 8;
 /** The event loop's own calls depend on timing. */
 const EVENT_LOOP = /^\d+ +epoll_|\[(eventfd|timerfd)\]|^\d+ +(mmap|<\.\.\.)/;
 const PATH_LOOKUP = /^\d+ +\w*(stat|open|access|readlink|add_watch)\w*\(/;
+/** The runtime occasionally reads its memory use. The trace has such a file as a path, or as a descriptor's name. */
+const KERNEL_FILE = /["<]\/(proc|sys)\//;
 /** A timer sends the proxy's counts, regardless of the number of reads. */
 const MESSAGE_TO_NODE = /\\"call\\":\\"(?!report)/;
 
@@ -72,7 +74,7 @@ test("a read of a quiet site looks up no path, asks the node nothing and makes n
       return !reads.flat().some((call) => MESSAGE_TO_NODE.test(call));
     });
     assert.equal(reads.length, READS);
-    assert.deepEqual(reads.flat().filter((call) => PATH_LOOKUP.test(call) && !/"\/(proc|sys)\//.test(call)), []);
+    assert.deepEqual(reads.flat().filter((call) => PATH_LOOKUP.test(call) && !KERNEL_FILE.test(call)), []);
     const median = reads.toSorted((a, b) => a.length - b.length)[READS / 2]!;
     assert.ok(median.length <= MAX_CALLS, median.join("\n"));
   }
