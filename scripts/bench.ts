@@ -122,7 +122,7 @@ async function main(): Promise<void> {
   if (values.save) await writeDocument();
 }
 
-/** Bun has its own baseline, because it replicates batches at about half of Deno's rate. */
+/** Bun has its own baseline, because its ratios differ from those of Deno. */
 function locateBaseline({ name }: System): string {
   const file = /\bBun \d/.test(name) ? "recorded-bun.json" : "recorded.json";
   return fileURLToPath(new URL(`../docs/benchmarks/${file}`, import.meta.url));
