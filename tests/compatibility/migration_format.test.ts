@@ -32,3 +32,16 @@ test("replay repeats a sidecar's migration and a maintenance of 0.9, with their 
   assert.deepEqual(query("SELECT * FROM pragma_user_version, pragma_application_id"), [[2, 4]]);
   assert.deepEqual(query("SELECT seq >= 5000000 FROM sqlite_sequence WHERE name = 'price'"), [[1]]);
 });
+
+test("the lineage in a store of 0.13 shows that a migration after the only snapshot can be replayed", async () => {
+  await using folder = await tempFolder();
+  const fixture = fileURLToPath(new URL("formats/migration_backup_0.13.tar.gz", import.meta.url));
+  const restore = "marmot restore --store store --to app.db";
+  // A dry run replays nothing, so it relies on the manifest and the table reports.
+  const preview = JSON.parse(await runLines([`tar -xzf '${fixture}'`, `${restore} --dry-run --json`], folder.path));
+  assert.deepEqual([preview.complete, preview.incomplete], [true, []]);
+  await runLines([restore], folder.path);
+  const query = (sql: string) => queryDatabase(folder.file("app.db"), sql).map((row) => Object.values(row));
+  assert.deepEqual(query("SELECT * FROM note ORDER BY id"), [[1, "one", 3], [2, "three", 5]]);
+  assert.deepEqual(query("SELECT version FROM schema_migrations ORDER BY 1").flat(), ["first", "second", "third"]);
+});
