@@ -2,7 +2,7 @@
 import { existsSync, readFileSync } from "node:fs";
 import { join } from "node:path";
 import { PROJECT } from "../runtime.ts";
-import type { ScenarioResult } from "./scenario.ts";
+import { describeAnomalies, type ScenarioResult } from "./scenario.ts";
 
 export const RESULTS_FILE = join(PROJECT, "docs", "test-results", "applications.json");
 export const APPLICATIONS_PAGE = join(PROJECT, "docs", "reference", "applications.md");
@@ -38,9 +38,8 @@ function renderTable(results: readonly ScenarioResult[]): string {
 }
 
 function describeEffects({ anomalies, sideEffects, doctorErrors }: ScenarioResult): string {
-  const found = Object.entries({ ...anomalies, ...sideEffects }).filter(([, count]) => count > 0);
   return [
-    ...found.map(([text, count]) => `${text}: ${count}`),
+    ...describeAnomalies({ ...anomalies, ...sideEffects }),
     ...doctorErrors.map((kind) => `\`doctor\` reports \`${kind}\``),
   ].join("; ") || "none";
 }

@@ -61,7 +61,7 @@ export function listFailures({ supported, confirmed, lost, anomalies, doctorErro
 }
 
 export function describeAnomalies(anomalies: ScenarioResult["anomalies"]): string[] {
-  return Object.entries(anomalies).filter(([, count]) => count > 0).map(([text, count]) => `${count} ${text}`);
+  return Object.entries(anomalies).filter(([, count]) => count > 0).map(([text, count]) => `${text}: ${count}`);
 }
 
 /** Runs `step` the given number of times, one after another. */
