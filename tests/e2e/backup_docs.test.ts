@@ -52,7 +52,7 @@ test("the backup guide's commands create and test a backup, then restore a file,
   await run(newest);
   assert.match(await run(older.replace(TIME, time)), /^any time from/);
   const notes = (file: string) => run(`sqlite3 -cmd ".timeout 9000" ${file} "SELECT id, body FROM notes"`);
-  assert.deepEqual([await notes("restored/app.db"), await notes("before.db")], ["", "1|a\n2|b\n"]);
+  assert.deepEqual([await notes("restored/app.db"), await notes("before/app.db")], ["", "1|a\n2|b\n"]);
   await run(rows);
   assert.equal(await notes("app.db"), "1|a\n2|b\n");
   await sql("UPDATE notes SET body = 'by mistake'");
