@@ -5,12 +5,24 @@ import { fileURLToPath } from "node:url";
 import { queryDatabase } from "../harness/compatibility/node.ts";
 import { runLines } from "../harness/documents.ts";
 import { describeDatabase, openApplication } from "../harness/migrating_cluster.ts";
-import { tempFolder } from "../harness/tmp.ts";
+import { type TempFolder, tempFolder } from "../harness/tmp.ts";
+
+const RESTORE = "marmot restore --store store --to app.db";
+
+async function unpack(name: string, folder: TempFolder): Promise<void> {
+  await runLines([`tar -xzf '${fileURLToPath(new URL(`formats/${name}.tar.gz`, import.meta.url))}'`], folder.path);
+}
+
+/** Restores the unpacked store, and returns a function that queries the result. */
+async function restore(folder: TempFolder): Promise<(sql: string) => unknown[][]> {
+  await runLines([RESTORE], folder.path);
+  return (sql) => queryDatabase(folder.file("app.db"), sql).map((row) => Object.values(row));
+}
 
 test("replay repeats a migration that has copied, patched and dropped tables, and the write after it", async () => {
   await using folder = await tempFolder();
-  const fixture = fileURLToPath(new URL("formats/migration_backup.tar.gz", import.meta.url));
-  await runLines([`tar -xzf '${fixture}'`, "marmot restore --store store --to app.db"], folder.path);
+  await unpack("migration_backup", folder);
+  await restore(folder);
   const db = openApplication(folder.file("app.db"));
   assert.deepEqual(describeDatabase(db), {
     user_version: "2",
@@ -22,9 +34,8 @@ test("replay repeats a migration that has copied, patched and dropped tables, an
 
 test("replay repeats a sidecar's migration and a maintenance of 0.9, with their search indexes and counters", async () => {
   await using folder = await tempFolder();
-  const fixture = fileURLToPath(new URL("formats/migration_backup_0.9.tar.gz", import.meta.url));
-  await runLines([`tar -xzf '${fixture}'`, "marmot restore --store store --to app.db"], folder.path);
-  const query = (sql: string) => queryDatabase(folder.file("app.db"), sql).map((row) => Object.values(row));
+  await unpack("migration_backup_0.9", folder);
+  const query = await restore(folder);
   assert.deepEqual(query("SELECT id, cents FROM price"), [[1, 700]]);
   assert.deepEqual(query("SELECT rowid FROM migrated('word') UNION ALL SELECT rowid FROM maintained('word')"), [[7], [
     8,
@@ -35,13 +46,11 @@ test("replay repeats a sidecar's migration and a maintenance of 0.9, with their 
 
 test("the lineage in a store of 0.13 shows that a migration after the only snapshot can be replayed", async () => {
   await using folder = await tempFolder();
-  const fixture = fileURLToPath(new URL("formats/migration_backup_0.13.tar.gz", import.meta.url));
-  const restore = "marmot restore --store store --to app.db";
+  await unpack("migration_backup_0.13", folder);
   // A dry run replays nothing, so it relies on the manifest and the table reports.
-  const preview = JSON.parse(await runLines([`tar -xzf '${fixture}'`, `${restore} --dry-run --json`], folder.path));
+  const preview = JSON.parse(await runLines([`${RESTORE} --dry-run --json`], folder.path));
   assert.deepEqual([preview.complete, preview.incomplete], [true, []]);
-  await runLines([restore], folder.path);
-  const query = (sql: string) => queryDatabase(folder.file("app.db"), sql).map((row) => Object.values(row));
+  const query = await restore(folder);
   assert.deepEqual(query("SELECT * FROM note ORDER BY id"), [[1, "one", 3], [2, "three", 5]]);
   assert.deepEqual(query("SELECT version FROM schema_migrations ORDER BY 1").flat(), ["first", "second", "third"]);
 });
