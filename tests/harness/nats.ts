@@ -13,8 +13,8 @@ import { tempFolder } from "./tmp.ts";
 
 const READY_TIMEOUT_MS = 20_000;
 const READY_POLL_INTERVAL_MS = 10;
-/** Test ports and their lock ports are below the ephemeral port ranges of Linux, macOS and Windows. */
-const PORT_RANGE = { first: 15_000, count: 7_500 };
+/** Test ports and their lock ports are below the ports that brokers choose (from 23,000), and the ephemeral ones. */
+const PORT_RANGE = { first: 15_000, count: 4_000 };
 const portLocks: Server[] = [];
 
 export interface NatsServerOptions {
