@@ -2,13 +2,14 @@
  * Prepares a stopped member without a broker to run the only one. Its broker starts empty, and the node then recovers
  * the streams and the registry from its database, as after the loss of a broker's disk.
  */
-import { readFileSync, rmSync } from "node:fs";
+import { readFileSync } from "node:fs";
 import { join } from "node:path";
 import type { Takeover } from "../broker/autocluster/forced_takeover.ts";
 import { probeGateway } from "../broker/gateway/client.ts";
 import { ClusterPlanStore } from "../broker/server/cluster_topology.ts";
 import { getBrokerFiles } from "../broker/server/files.ts";
 import { writeFileAtomic } from "../runtime/atomic_file.ts";
+import { rmSync } from "../runtime/file_entries.ts";
 import { type MemberFile, retireMemberFile } from "../state/membership_file.ts";
 import { computeBrokerId, REPLACED_CLUSTER_FILE } from "../state/takeover_files.ts";
 import { KEY_FILE } from "./join_by_invitation.ts";

@@ -2,7 +2,7 @@
  * Saves a node's settings in its data directory, so that commands on its database need not repeat them. The file
  * contains the paths of secrets, but never their values.
  */
-import { existsSync, rmSync } from "node:fs";
+import { existsSync } from "node:fs";
 import { dirname, join, resolve } from "node:path";
 import process from "node:process";
 import * as v from "valibot";
@@ -15,6 +15,7 @@ import { hasPassword } from "../core/redaction.ts";
 import type { Log } from "../core/runtime_interface.ts";
 import type { Store } from "../core/store_interface.ts";
 import { writeFileAtomic } from "../runtime/atomic_file.ts";
+import { rmSync } from "../runtime/file_entries.ts";
 import { readIfExists, readText } from "../runtime/files.ts";
 import { readSite } from "../state/site_file.ts";
 import { resolveDatabasePaths } from "../state/database_paths.ts";

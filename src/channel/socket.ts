@@ -4,7 +4,7 @@
  * nothing but that directory. A client asks for it through a request file.
  */
 import { once } from "node:events";
-import { existsSync, rmSync } from "node:fs";
+import { existsSync } from "node:fs";
 import { createServer, type Server, type Socket } from "node:net";
 import { join } from "node:path";
 import process from "node:process";
@@ -12,6 +12,7 @@ import { setTimeout as sleep } from "node:timers/promises";
 import { errorCode, errorMessage } from "../core/errors.ts";
 import type { Log } from "../core/runtime_interface.ts";
 import { moveEntry, writeFileAtomic } from "../runtime/atomic_file.ts";
+import { rmSync } from "../runtime/file_entries.ts";
 import { linkDemand } from "../runtime/link_demand.ts";
 import { LISTEN_BACKLOG } from "../runtime/listen_backlog.ts";
 import { answerRequests, setRequested } from "../runtime/request_file.ts";

@@ -5,7 +5,6 @@
  * their rows. A node must also have all of the cluster's rows. A database can therefore replay the streams only if it
  * has the cluster's initial rows, or is empty while the streams contain every row. See also state/start_decision.ts.
  */
-import { rmSync } from "node:fs";
 import type { Broker, Registry } from "../core/broker_interface.ts";
 import type { ChangeStream } from "../core/change_stream_interface.ts";
 import type { Database } from "../core/database_interface.ts";
@@ -33,6 +32,7 @@ import { getExclusionReason, type TablePatterns } from "../core/table_filter.ts"
 import { waitForBroker } from "../core/retry.ts";
 import { jsonKey, supportsKeys } from "../core/registry_client.ts";
 import { writeFileAtomic } from "../runtime/atomic_file.ts";
+import { rmSync } from "../runtime/file_entries.ts";
 import { readIfExists } from "../runtime/files.ts";
 import { bytesToHex } from "../wire/bytes.ts";
 import { decodeMessage } from "../wire/message_codec.ts";

@@ -1,7 +1,8 @@
 /** Watches the configured paths that lead to their databases through symbolic links. The application opens those paths. */
-import { existsSync, lstatSync, readlinkSync, realpathSync, rmSync } from "node:fs";
+import { existsSync, lstatSync, readlinkSync, realpathSync } from "node:fs";
 import { basename, dirname, resolve } from "node:path";
 import { moveEntry, writeSymbolicLink } from "../runtime/atomic_file.ts";
+import { rmSync } from "../runtime/file_entries.ts";
 import { originalPath } from "../runtime/original_database.ts";
 import { DATABASE_FILE_SUFFIXES, isRunning } from "../state/data_directory.ts";
 import { resolveDatabasePaths } from "../state/database_paths.ts";

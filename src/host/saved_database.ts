@@ -2,13 +2,14 @@
  * Saves a database before a maintenance command gets it, and returns to that copy afterwards. While the copy exists, it
  * is the replicated database. See docs/internals/maintenance.md.
  */
-import { chmodSync, existsSync, rmSync, statSync, truncateSync } from "node:fs";
+import { chmodSync, existsSync, statSync, truncateSync } from "node:fs";
 import { basename, dirname, join } from "node:path";
 import { errorMessage } from "../core/errors.ts";
 import { NEVER, retry } from "../core/retry.ts";
 import type { Log, Runtime } from "../core/runtime_interface.ts";
 import { sum } from "../core/numbers.ts";
 import { createDirectoryDurably, moveEntry, renameDurably } from "../runtime/atomic_file.ts";
+import { rmSync } from "../runtime/file_entries.ts";
 import { giveToDirectoryOwner } from "../runtime/file_owner.ts";
 import { readFreeBytes } from "../runtime/free_space.ts";
 import { originalPath } from "../runtime/original_database.ts";

@@ -1,7 +1,8 @@
 /** Confirms the damage that a check has met, and then fails the node's health checks until the file is replaced. */
-import { existsSync, rmSync } from "node:fs";
+import { existsSync } from "node:fs";
 import type { Problems } from "../core/problems.ts";
 import { runTask, type TaskContext } from "../core/task_runner.ts";
+import { rmSync } from "../runtime/file_entries.ts";
 import { isDamaged } from "../sqlite/copy/finalize_restore.ts";
 import { isStatementRejected } from "../sqlite/driver/connection.ts";
 import { DAMAGE_REASON, damageMarkerPath } from "../state/damage_marker.ts";

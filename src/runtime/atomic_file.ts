@@ -9,17 +9,16 @@ import {
   linkSync,
   mkdirSync,
   openSync,
-  renameSync,
-  rmSync,
   statSync,
   symlinkSync,
   writeFileSync,
 } from "node:fs";
-import { open, rename } from "node:fs/promises";
+import { open } from "node:fs/promises";
 import { dirname, resolve } from "node:path";
 import process from "node:process";
 import { clearTimeout, setTimeout } from "node:timers";
 import { errorCode, unlessFailing } from "../core/errors.ts";
+import { rename, renameSync, rmSync } from "./file_entries.ts";
 import { closeOnExit, PRIVATE_DIRECTORY_MODE, PRIVATE_FILE_MODE } from "./files.ts";
 import { inheritOwner } from "./inherited_owner.ts";
 

@@ -4,12 +4,14 @@ import { dirname, resolve } from "node:path";
 import process from "node:process";
 import { errorCode, EXIT, MarmotError } from "../core/errors.ts";
 import { quoteShellWord } from "../core/format.ts";
+import { FileInUseError } from "./file_entries.ts";
 
 const READ_WRITE = 0o6;
 const DATA_DIRECTORY = /^.*-marmot(?=\/|$)/s;
 
-/** Adds the owner and the remedy if the error, or one of its causes, is a denied access. Otherwise returns undefined. */
+/** Explains an error that is, or is caused by, a denied access or a locked file. Otherwise returns undefined. */
 export function toPermissionError(error: unknown): MarmotError | undefined {
+  if (error instanceof FileInUseError) return new MarmotError(error.message, EXIT.database);
   let denial = error;
   while (denial instanceof Error && !isDenied(denial)) denial = denial.cause;
   if (!(denial instanceof Error)) return undefined;

@@ -1,6 +1,7 @@
 /** Gives a directory a short name, because the path of a socket is limited to about 100 bytes. */
-import { closeSync, mkdtempSync, openSync, rmSync, symlinkSync } from "node:fs";
+import { closeSync, mkdtempSync, openSync, symlinkSync } from "node:fs";
 import { resolve } from "node:path";
+import { rmSync } from "./file_entries.ts";
 import { loadCLibrary, O_CLOEXEC } from "./libc.ts";
 
 /** For Linux. The path is valid in this process until it is disposed. */

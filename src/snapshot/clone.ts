@@ -3,11 +3,12 @@
  * after the source has read its pending changes back from the stream. Otherwise the clone would diverge if the source
  * failed before publishing them.
  */
-import { chmodSync, existsSync, renameSync, type Stats, statSync, writeFileSync } from "node:fs";
+import { chmodSync, existsSync, type Stats, statSync, writeFileSync } from "node:fs";
 import { resolve } from "node:path";
 import { errorMessage, EXIT, MarmotError } from "../core/errors.ts";
 import type { Database } from "../core/database_interface.ts";
 import { installClonePartition, type PartitionAssignment } from "../cluster/id_allocator.ts";
+import { renameSync } from "../runtime/file_entries.ts";
 import { chooseCopyMode, PRIVATE_FILE_MODE, readFileSize } from "../runtime/files.ts";
 import { isInMigration, mayCopyMigrations } from "../sqlite/metadata/pending_migration.ts";
 import {

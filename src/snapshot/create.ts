@@ -1,5 +1,5 @@
 /** Creates a snapshot of a live database and uploads it to a store. */
-import { readdirSync, rmSync, statSync } from "node:fs";
+import { readdirSync, statSync } from "node:fs";
 import { basename, dirname, join } from "node:path";
 import type { ChangeStream } from "../core/change_stream_interface.ts";
 import { cloneDatabase } from "./clone.ts";
@@ -34,6 +34,7 @@ import {
 import { readSnapshotLineage } from "../schema/lineage.ts";
 import { scanTableStates } from "../sqlite/copy/table_states.ts";
 import { formatBytes } from "../core/format.ts";
+import { rmSync } from "../runtime/file_entries.ts";
 import { READ_WRITE_BITS } from "../runtime/files.ts";
 import { readFreeBytes } from "../runtime/free_space.ts";
 import { uploadChunks } from "./chunks.ts";

@@ -1,7 +1,8 @@
 /** Downloads a snapshot to a database file, for a joining node or a restore. */
 import { dirname } from "node:path";
-import { existsSync, rmSync, writeFileSync } from "node:fs";
+import { existsSync, writeFileSync } from "node:fs";
 import { BrokerUnreachableError, errorCode, EXIT, MarmotError } from "../core/errors.ts";
+import { rmSync } from "../runtime/file_entries.ts";
 import { PRIVATE_FILE_MODE } from "../runtime/files.ts";
 import { DATABASE_FILE_SUFFIXES, toCommandError } from "../state/data_directory.ts";
 import { openDatabase } from "../sqlite/driver/connection.ts";

@@ -1,11 +1,12 @@
 /** Implements a store in a directory, typically on another disk or a network file system. */
 import { accessSync, constants } from "node:fs";
-import { access, readdir, readFile, rm, rmdir } from "node:fs/promises";
+import { access, readdir, readFile } from "node:fs/promises";
 import { dirname, join } from "node:path";
 import { errorCode, errorMessage, EXIT, MarmotError, unlessMissing } from "../core/errors.ts";
 import type { Store } from "../core/store_interface.ts";
 import { chooseTempName, DirectoryTracker, isTempFile, TEMP_SUFFIX } from "./directory_tracking.ts";
 import { createDirectoryDurably, writeFileAtomicAsync } from "../runtime/atomic_file.ts";
+import { rm, rmdir } from "../runtime/file_entries.ts";
 
 /** Its message gives the cause and the remedy. */
 export class UnmountedError extends Error {}

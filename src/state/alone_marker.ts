@@ -1,7 +1,8 @@
 /** Tells `marmot status`, which does not ask the broker, that the cluster has no other node. */
-import { existsSync, rmSync } from "node:fs";
+import { existsSync } from "node:fs";
 import { join } from "node:path";
 import { writeFileAtomic } from "../runtime/atomic_file.ts";
+import { rmSync } from "../runtime/file_entries.ts";
 
 export function isAlone(folder: string): boolean {
   return existsSync(join(folder, "alone"));

@@ -3,11 +3,12 @@
  * Each transaction adds a line: the sequence and time of the old cursor, the time of the new one, and the change IDs.
  */
 import { Buffer } from "node:buffer";
-import { closeSync, fstatSync, openSync, renameSync, writeSync } from "node:fs";
+import { closeSync, fstatSync, openSync, writeSync } from "node:fs";
 import { join } from "node:path";
 import { SLOW_WRITE_DELAY_MS } from "../core/defaults.ts";
 import { sum } from "../core/numbers.ts";
 import { DeferredSync } from "../runtime/atomic_file.ts";
+import { renameSync } from "../runtime/file_entries.ts";
 import { PRIVATE_FILE_MODE, readIfExists } from "../runtime/files.ts";
 import type { Cursor } from "../sqlite/metadata/cursors.ts";
 import { type Change, OP_INSERT } from "../wire/change.ts";

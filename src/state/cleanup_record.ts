@@ -1,7 +1,8 @@
 /** Tells a node's next start that `marmot cleanup` has removed its internal tables, and what its rows were then. */
-import { existsSync, rmSync } from "node:fs";
+import { existsSync } from "node:fs";
 import { join } from "node:path";
 import { writeFileAtomic } from "../runtime/atomic_file.ts";
+import { rmSync } from "../runtime/file_entries.ts";
 import { readIfExists } from "../runtime/files.ts";
 
 const recordPath = (folder: string): string => join(folder, "cleaned");

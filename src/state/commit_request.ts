@@ -1,9 +1,10 @@
 /** Lets another process see why the node postpones a commit, ask for that commit and wait for it. */
-import { existsSync, rmSync, writeFileSync } from "node:fs";
+import { existsSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { errorCode } from "../core/errors.ts";
 import { pollUntil } from "../core/retry.ts";
 import type { Clock } from "../core/runtime_interface.ts";
+import { rmSync } from "../runtime/file_entries.ts";
 import { findDatabase } from "./data_directory.ts";
 
 export type CommitWaitReason =

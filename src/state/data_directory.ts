@@ -7,7 +7,6 @@ import {
   openSync,
   readdirSync,
   realpathSync,
-  rmSync,
   statSync,
   writeFileSync,
 } from "node:fs";
@@ -17,6 +16,7 @@ import process from "node:process";
 import { didYouMean } from "../config/suggest.ts";
 import type { Database } from "../core/database_interface.ts";
 import { errorMessage, EXIT, MarmotError, unlessFailing } from "../core/errors.ts";
+import { rmSync } from "../runtime/file_entries.ts";
 import { closeOnExit, PRIVATE_DIRECTORY_MODE, PRIVATE_FILE_MODE, readFileSize } from "../runtime/files.ts";
 import {
   COMMAND_BUSY_TIMEOUT_MS,

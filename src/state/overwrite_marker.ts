@@ -1,7 +1,8 @@
 /** Records that a device's file was overwritten in place, until a resync has corrected its rows. */
-import { existsSync, rmSync } from "node:fs";
+import { existsSync } from "node:fs";
 import { join } from "node:path";
 import { writeFileAtomic } from "../runtime/atomic_file.ts";
+import { rmSync } from "../runtime/file_entries.ts";
 
 function markerPath(folder: string): string {
   return join(folder, "overwritten");

@@ -1,7 +1,7 @@
 /** Stores in redundancy.json whether the cluster can lose a machine, so that commands need no broker to tell. */
-import { rmSync } from "node:fs";
 import { join } from "node:path";
 import { writeFileAtomic } from "../runtime/atomic_file.ts";
+import { rmSync } from "../runtime/file_entries.ts";
 import { readIfExists, readReportFile } from "../runtime/files.ts";
 
 export interface Redundancy {

@@ -3,9 +3,10 @@
  * behind the stream's retention window can no longer read its messages back, and uses this record to determine which
  * entries the cluster accepted.
  */
-import { closeSync, openSync, renameSync, rmSync, writeFileSync, writeSync } from "node:fs";
+import { closeSync, openSync, writeFileSync, writeSync } from "node:fs";
 import { join } from "node:path";
 import { DeferredSync } from "../runtime/atomic_file.ts";
+import { renameSync, rmSync } from "../runtime/file_entries.ts";
 import { PRIVATE_FILE_MODE, readBytesIfExists, readIfExists } from "../runtime/files.ts";
 import type { LastAccepted } from "../wire/acceptance.ts";
 import { stripFrameValues } from "../wire/frame_codec.ts";

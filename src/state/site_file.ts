@@ -1,8 +1,9 @@
 /** Records in the data directories which databases one process replicates together, so that commands find them all. */
-import { existsSync, realpathSync, rmSync } from "node:fs";
+import { existsSync, realpathSync } from "node:fs";
 import { dirname, join, relative, resolve } from "node:path";
 import { errorMessage, EXIT, MarmotError } from "../core/errors.ts";
 import { writeFileAtomic } from "../runtime/atomic_file.ts";
+import { rmSync } from "../runtime/file_entries.ts";
 import { readIfExists } from "../runtime/files.ts";
 
 /** The name of Marmot's database of uploads in the registry, backups and JSON. No other database can have it. */

@@ -2,12 +2,13 @@
  * Tells commands that a node has its lock but has not finished starting, and what it is waiting for. This is not part
  * of status.json, whose absence marks a new node and whose old cursors reveal a restored file.
  */
-import { existsSync, rmSync } from "node:fs";
+import { existsSync } from "node:fs";
 import { join } from "node:path";
 import { errorMessage } from "../core/errors.ts";
 import { pollUntil } from "../core/retry.ts";
 import type { Clock, Log } from "../core/runtime_interface.ts";
 import { writeFileAtomic } from "../runtime/atomic_file.ts";
+import { rmSync } from "../runtime/file_entries.ts";
 import { readIfExists } from "../runtime/files.ts";
 import { isRunning, type NodePlace } from "./data_directory.ts";
 

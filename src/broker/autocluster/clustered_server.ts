@@ -2,7 +2,6 @@
  * Runs this node's broker as a member of an automatic cluster, and moves its store when it becomes standalone again.
  */
 import { existsSync } from "node:fs";
-import { rm } from "node:fs/promises";
 import { setTimeout as sleep } from "node:timers/promises";
 import type { Log } from "../../core/runtime_interface.ts";
 import { ClusterMonitor } from "../server/cluster_monitor.ts";
@@ -22,6 +21,7 @@ import {
 } from "../server/cluster_topology.ts";
 import { requireDiskSpace, type ShrinkableStreams } from "./disk_space_check.ts";
 import { renameDurably } from "../../runtime/atomic_file.ts";
+import { rm } from "../../runtime/file_entries.ts";
 import { copyPeerRevocations } from "../gateway/revocation_sync.ts";
 import { excludeRevokedKeys } from "../server/authorized_keys.ts";
 import { isStorageFormatSupported } from "../server/storage_format.ts";

@@ -5,7 +5,7 @@
  */
 import { randomBytes } from "node:crypto";
 import { existsSync } from "node:fs";
-import { readFile, rm } from "node:fs/promises";
+import { readFile } from "node:fs/promises";
 import { join } from "node:path";
 import { errorMessage } from "../../core/errors.ts";
 import type { Registry } from "../../core/broker_interface.ts";
@@ -46,6 +46,7 @@ import type { LocalBroker } from "./local_broker.ts";
 import { mayRunBroker } from "./placement.ts";
 import { CLUSTER_SIZE, computeReplicaCount } from "../../nats/replica_count.ts";
 import { writeFileAtomic } from "../../runtime/atomic_file.ts";
+import { rm } from "../../runtime/file_entries.ts";
 
 /** The time limit for the three brokers to connect to each other. Replication continues during this time. */
 const FORMATION_TIMEOUT_MS = 60_000;

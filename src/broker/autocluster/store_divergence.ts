@@ -3,7 +3,6 @@
  * majority returns to older disks. Raft assumes that a committed message is never lost, so nats-server would keep both
  * histories, and a subscriber would receive either one.
  */
-import { rm } from "node:fs/promises";
 import { type JetStreamManager, jetstreamManager, type StreamInfo } from "@nats-io/jetstream";
 import { untilAborted } from "../../core/async.ts";
 import { errorMessage } from "../../core/errors.ts";
@@ -13,6 +12,7 @@ import { parseTimestamp } from "../../nats/change_stream.ts";
 import { connectNats } from "../../nats/connection.ts";
 import { findStream } from "../../nats/stream_setup.ts";
 import { renameDurably } from "../../runtime/atomic_file.ts";
+import { rm } from "../../runtime/file_entries.ts";
 import type { ClusterPlanStore } from "../server/cluster_topology.ts";
 import { type BrokerFiles, getBrokerFiles, readBrokerState } from "../server/files.ts";
 import { stopOrphanedServers } from "../server/orphan_processes.ts";

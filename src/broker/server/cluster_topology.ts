@@ -2,7 +2,7 @@
  * Defines the topology of an automatic broker cluster: the `brokers` registry entry and each node's local copy of the
  * cluster plan. The property names in the schemas are stored formats.
  */
-import { existsSync, readFileSync, rmSync } from "node:fs";
+import { existsSync, readFileSync } from "node:fs";
 import { join } from "node:path";
 import * as v from "valibot";
 import type { Registry } from "../../core/broker_interface.ts";
@@ -11,6 +11,7 @@ import { sha256Hex } from "../../core/sha256.ts";
 import { findStablePort } from "./ports.ts";
 import { createDirectoryDurably, writeFileAtomic } from "../../runtime/atomic_file.ts";
 import { BROKERS_KEY_NAME, CLUSTER_SIZE } from "../../nats/replica_count.ts";
+import { rmSync } from "../../runtime/file_entries.ts";
 import { readIfExists } from "../../runtime/files.ts";
 
 /** The supported numbers of brokers. Three tolerate one failure, and five tolerate two. */

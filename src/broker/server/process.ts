@@ -1,13 +1,14 @@
 /** Runs nats-server as a child process that exits whenever Marmot does, even if Marmot is killed. */
 import { type ChildProcess, spawn } from "node:child_process";
 import { existsSync } from "node:fs";
-import { readdir, readFile, rm } from "node:fs/promises";
+import { readdir, readFile } from "node:fs/promises";
 import { constants } from "node:os";
 import { join } from "node:path";
 import process from "node:process";
 import { setTimeout as sleep } from "node:timers/promises";
 import { createMinimalEnvironment } from "./find_binary.ts";
 import type { BrokerFiles } from "./files.ts";
+import { rm } from "../../runtime/file_entries.ts";
 import { recoverWorkingDirectory } from "../../runtime/working_directory.ts";
 import { getMemoryLimit, MEMORY_PARTS } from "../../runtime/memory_limit.ts";
 import { sendSignal } from "../../runtime/process_tree.ts";

@@ -6,7 +6,7 @@
 import { Buffer } from "node:buffer";
 import { createHash } from "node:crypto";
 import { existsSync } from "node:fs";
-import { open, readdir, readFile, rm } from "node:fs/promises";
+import { open, readdir, readFile } from "node:fs/promises";
 import { join } from "node:path";
 import type { Log } from "../../core/runtime_interface.ts";
 import { hasValidChecksum } from "../../wire/message_codec.ts";
@@ -15,6 +15,7 @@ import type { ClusterOptions } from "./server_config.ts";
 import { highwayHash } from "./highway_hash.ts";
 import { findUnreachablePeers } from "./cluster_view.ts";
 import { collectBuffers } from "../../runtime/buffer_collector.ts";
+import { rm } from "../../runtime/file_entries.ts";
 
 const STORE_RESET_MESSAGE = "embedded broker store was corrupt and has been deleted; resyncing from the other brokers";
 const STORE_CORRUPT_MESSAGE =

@@ -1,5 +1,4 @@
 /** `marmot restore --cluster`: rolls the tables of a running cluster back to a recovery point. */
-import { rm } from "node:fs/promises";
 import { join } from "node:path";
 import { SiteMarker } from "../../parts/backup/snapshot/site_mark.ts";
 import { blame } from "../../parts/backup/restore/site_recovery.ts";
@@ -48,6 +47,7 @@ import { formatCommand, joinLines, quoteShellWord, SHORT_ID_LENGTH } from "../..
 import { pollUntil } from "../../core/retry.ts";
 import { bytesToHex } from "../../wire/bytes.ts";
 import { createDirectoryDurably } from "../../runtime/atomic_file.ts";
+import { rm } from "../../runtime/file_entries.ts";
 import { repeatFlags } from "../../config/print.ts";
 import { requireBroker } from "../commands/connect.ts";
 import { type CommandContext, openStore, withDatabasePath } from "../commands/context.ts";

@@ -1,11 +1,12 @@
 /** Runs the application of `marmot run` or the command of `marmot lock` as a child process, and forwards signals to it. */
 import { type ChildProcess, spawn } from "node:child_process";
-import { mkdtempSync, rmSync } from "node:fs";
+import { mkdtempSync } from "node:fs";
 import { constants, tmpdir } from "node:os";
 import { basename, dirname, join, sep } from "node:path";
 import process from "node:process";
 import { EXIT, MarmotError } from "../../core/errors.ts";
 import type { Log } from "../../core/runtime_interface.ts";
+import { rmSync } from "../../runtime/file_entries.ts";
 import { sendSignal } from "../../runtime/process_tree.ts";
 import { systemClock } from "../../runtime/system_runtime.ts";
 import { onControlSignal } from "./control_signals.ts";

@@ -1,5 +1,4 @@
 /** Offers a running node's write lease, named locks and health on the local channel. */
-import { rmSync } from "node:fs";
 import type { StartedNode } from "../../app/start.ts";
 import { ChannelServer, type ChannelServices, type Hold } from "../../channel/server.ts";
 import { ProxyObserver } from "../../cluster/proxy_observer.ts";
@@ -11,6 +10,7 @@ import { pollUntil, retryBroker } from "../../core/retry.ts";
 import type { Clock, Runtime } from "../../core/runtime_interface.ts";
 import { sum } from "../../core/numbers.ts";
 import type { Node } from "../../node/node.ts";
+import { rmSync } from "../../runtime/file_entries.ts";
 import { getProcessMarkMemory } from "../../runtime/read_marks.ts";
 import { findDatabase } from "../../state/data_directory.ts";
 import { proxyReportPath } from "../../state/proxy_report_file.ts";

@@ -1,5 +1,5 @@
 /** `marmot import`: gives all nodes the contents of a database file, and keeps the previous contents. */
-import { mkdtempSync, realpathSync, rmSync, statSync } from "node:fs";
+import { mkdtempSync, realpathSync, statSync } from "node:fs";
 import { basename, join } from "node:path";
 import { ChannelClient } from "../../channel/client.ts";
 import type { Database } from "../../core/database_interface.ts";
@@ -7,6 +7,7 @@ import { EXIT, MarmotError } from "../../core/errors.ts";
 import { formatCommand, formatCount, joinLines, quoteShellWord } from "../../core/format.ts";
 import type { Log } from "../../core/runtime_interface.ts";
 import { syncDirectory } from "../../runtime/atomic_file.ts";
+import { rmSync } from "../../runtime/file_entries.ts";
 import { FileImport } from "../../sqlite/image/file_import.ts";
 import { createOrdinaryCopy, findFileProblem } from "../../sqlite/copy/ordinary_file.ts";
 import { COMMAND_BUSY_TIMEOUT_MS, openDatabase, transaction } from "../../sqlite/driver/connection.ts";

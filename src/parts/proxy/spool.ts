@@ -1,9 +1,10 @@
 /** Buffers a body between a fast side and a slow one, so that a slow client never holds the write lease. */
 import { Buffer } from "node:buffer";
 import { randomUUID } from "node:crypto";
-import { type FileHandle, open, unlink } from "node:fs/promises";
+import { type FileHandle, open } from "node:fs/promises";
 import { join } from "node:path";
 import { Alarm } from "../../core/async.ts";
+import { rm } from "../../runtime/file_entries.ts";
 import { PRIVATE_FILE_MODE } from "../../runtime/files.ts";
 import { readFreeBytes } from "../../runtime/free_space.ts";
 import { HttpError } from "./http.ts";
@@ -168,6 +169,6 @@ export class Spool {
 async function createUnlinkedFile(folder: string): Promise<FileHandle> {
   const path = join(folder, `spool-${randomUUID()}`);
   const file = await open(path, "wx+", PRIVATE_FILE_MODE);
-  await unlink(path);
+  await rm(path);
   return file;
 }

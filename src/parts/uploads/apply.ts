@@ -1,11 +1,12 @@
 /** Makes one file on disk follow its row. Every step can be repeated after a crash. */
 import { randomUUID } from "node:crypto";
-import { lstatSync, readdirSync, rmdirSync, rmSync, type Stats } from "node:fs";
+import { lstatSync, readdirSync, type Stats } from "node:fs";
 import { copyFile } from "node:fs/promises";
 import { dirname, join } from "node:path";
 import { unlessFailing } from "../../core/errors.ts";
 import { sha256Hex } from "../../core/sha256.ts";
 import { createDirectoryDurably, renameDurably, renameSynced, syncDirectorySoon } from "../../runtime/atomic_file.ts";
+import { rmdirSync, rmSync } from "../../runtime/file_entries.ts";
 import type { StoredFile } from "./sqlite/file_tables.ts";
 import type { PlacedFile } from "./sqlite/placed_files.ts";
 import { createOwnedDirectory, giveToOwner, maySetAttributes, setAttributes } from "./attributes.ts";

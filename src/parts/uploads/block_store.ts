@@ -2,11 +2,12 @@
 import { Buffer } from "node:buffer";
 import { randomUUID } from "node:crypto";
 import { existsSync, type Stats, statSync } from "node:fs";
-import { readdir, readFile, rm } from "node:fs/promises";
+import { readdir, readFile } from "node:fs/promises";
 import { dirname, join } from "node:path";
 import { unlessMissing } from "../../core/errors.ts";
 import { sha256Hex } from "../../core/sha256.ts";
 import { createDirectoryDurably, writeFileAtomicAsync } from "../../runtime/atomic_file.ts";
+import { rm } from "../../runtime/file_entries.ts";
 import { blocksPath } from "../../state/site_file.ts";
 
 /** Only a file's last block is shorter. */

@@ -1,10 +1,11 @@
 /** Makes the local store hold the blocks that rows name, and no others for long. */
-import { rmSync, statSync } from "node:fs";
+import { statSync } from "node:fs";
 import { basename, dirname } from "node:path";
 import { ARCHIVED_KEY, ARCHIVER_KEY } from "../../cluster/archive_progress.ts";
 import { untilAborted } from "../../core/async.ts";
 import type { Broker } from "../../core/broker_interface.ts";
 import { retryBroker } from "../../core/retry.ts";
+import { rmSync } from "../../runtime/file_entries.ts";
 import { readFreeBytes } from "../../runtime/free_space.ts";
 import { sha256Hex } from "../../core/sha256.ts";
 import { readPositionFromFile } from "../../state/position.ts";

@@ -11,7 +11,6 @@ import {
   lstatSync,
   openSync,
   readSync,
-  rmSync,
   type Stats,
   writeSync,
 } from "node:fs";
@@ -21,6 +20,7 @@ import { promisify } from "node:util";
 import { errorCode } from "../../core/errors.ts";
 import { createDirectoryDurably } from "../../runtime/atomic_file.ts";
 import { collectBuffers } from "../../runtime/buffer_collector.ts";
+import { rmSync } from "../../runtime/file_entries.ts";
 import { closeOnExit, PRIVATE_FILE_MODE } from "../../runtime/files.ts";
 import { startWriteBack } from "./write_back.ts";
 import type { FileTables, StoredFile } from "./sqlite/file_tables.ts";

@@ -1,7 +1,8 @@
 /** Captures and applies the directories below those of `--files`. Each has a row whose path ends with a slash. */
-import { lstatSync, rmdirSync } from "node:fs";
+import { lstatSync } from "node:fs";
 import { errorCode } from "../../core/errors.ts";
 import { syncDirectory } from "../../runtime/atomic_file.ts";
+import { rmdirSync } from "../../runtime/file_entries.ts";
 import type { StoredFile } from "./sqlite/file_tables.ts";
 import { findKnown, recordPlaced } from "./apply.ts";
 import { createOwnedDirectory, giveToOwner, maySetAttributes, setAttributes } from "./attributes.ts";

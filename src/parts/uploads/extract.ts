@@ -1,5 +1,5 @@
 /** Writes the files of a restored site next to its main database. */
-import { existsSync, readdirSync, rmSync, statSync } from "node:fs";
+import { existsSync, readdirSync, statSync } from "node:fs";
 import { basename, dirname, join } from "node:path";
 import { errorMessage, unlessFailing } from "../../core/errors.ts";
 import { FileTables } from "./sqlite/file_tables.ts";
@@ -9,6 +9,7 @@ import { placeFile } from "./apply.ts";
 import { Directories, isDirectoryPath, isFileError, isPlainName, limitMode, TEMPORARY_PREFIX } from "./directories.ts";
 import { placeDirectory } from "./directory_rows.ts";
 import { writeFileAtomic } from "../../runtime/atomic_file.ts";
+import { rmSync } from "../../runtime/file_entries.ts";
 import { PRIVATE_DIRECTORY_MODE } from "../../runtime/files.ts";
 
 export interface ExtractedDirectory {

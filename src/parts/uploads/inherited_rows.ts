@@ -2,13 +2,14 @@
  * Reports the files that a start undoes although it publishes the previous process's unsent rows. Without a request
  * record, the files may be partly written, and the rows cannot be told from those that a job has written since.
  */
-import { existsSync, rmSync } from "node:fs";
+import { existsSync } from "node:fs";
 import { join } from "node:path";
 import { errorMessage } from "../../core/errors.ts";
 import { escapeLine } from "../../core/format.ts";
 import { retry } from "../../core/retry.ts";
 import { OutcomeUnknownError } from "../../core/write_lease_interface.ts";
 import { appendDurably } from "../../runtime/atomic_file.ts";
+import { rmSync } from "../../runtime/file_entries.ts";
 import type { SyncContext } from "./context.ts";
 import { isFileError } from "./directories.ts";
 

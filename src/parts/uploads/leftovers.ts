@@ -2,10 +2,11 @@
  * Holds back the new files that unconfirmed work may have left. They are set aside if another node has taken the lease
  * since, because its work did not see them, and may have given their names to other records.
  */
-import { rmSync, statSync } from "node:fs";
+import { statSync } from "node:fs";
 import { join } from "node:path";
 import { pollUntil } from "../../core/retry.ts";
 import { writeFileAtomicAsync } from "../../runtime/atomic_file.ts";
+import { rmSync } from "../../runtime/file_entries.ts";
 import { readReportFile } from "../../runtime/files.ts";
 import { yieldToCluster } from "./apply.ts";
 import type { SyncContext } from "./context.ts";

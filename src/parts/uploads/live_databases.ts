@@ -3,12 +3,13 @@
  * stored as a consistent copy, unless another node has it open, because an open database cannot be replaced.
  */
 import { randomUUID } from "node:crypto";
-import { lstatSync, mkdirSync, rmSync, type Stats } from "node:fs";
+import { lstatSync, mkdirSync, type Stats } from "node:fs";
 import { dirname, join } from "node:path";
 import type { Broker } from "../../core/broker_interface.ts";
 import { errorMessage, unlessFailing } from "../../core/errors.ts";
 import { getOrCreate } from "../../core/maps.ts";
 import { retry } from "../../core/retry.ts";
+import { rmSync } from "../../runtime/file_entries.ts";
 import { PRIVATE_DIRECTORY_MODE } from "../../runtime/files.ts";
 import { ChangedError } from "./content.ts";
 import { copyCommitted } from "./database_copy.ts";

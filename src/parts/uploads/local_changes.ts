@@ -1,7 +1,8 @@
 /** Finds the paths that may have changed on this node's disk, by watching the directories and by scanning them. */
-import { lstatSync, readdirSync, rmSync, type Stats } from "node:fs";
+import { lstatSync, readdirSync, type Stats } from "node:fs";
 import { posix, sep } from "node:path";
 import { errorCode, unlessFailing } from "../../core/errors.ts";
+import { rmSync } from "../../runtime/file_entries.ts";
 import type { DirectoryEvent, DirectoryEvents } from "./directory_events.ts";
 import { type FileStatus, readFileStatus } from "./file_status.ts";
 import { OWN_TEMPORARY_PREFIX } from "./content.ts";

@@ -1,9 +1,10 @@
 /** Sets aside the extra files of a machine that rejoins. The cluster has deleted them, or lacks their rows. */
-import { existsSync, rmdirSync } from "node:fs";
+import { existsSync } from "node:fs";
 import { basename, dirname, join } from "node:path";
 import { unlessFailing } from "../../core/errors.ts";
 import { pollUntil } from "../../core/retry.ts";
 import { writeFileAtomic } from "../../runtime/atomic_file.ts";
+import { rmdirSync } from "../../runtime/file_entries.ts";
 import { readMetadata } from "../../sqlite/catalog/internal_tables.ts";
 import { withDatabase } from "../../state/data_directory.ts";
 import { resolveDatabasePaths } from "../../state/database_paths.ts";

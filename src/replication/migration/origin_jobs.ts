@@ -1,9 +1,9 @@
 /** The jobs that a migration's origin runs: installing the new schema, exporting the image and acknowledging it. */
 import { randomBytes } from "node:crypto";
-import { rmSync } from "node:fs";
 import type { Database } from "../../core/database_interface.ts";
 import { UnsupportedSchemaError } from "../../core/errors.ts";
 import { isMirror } from "../../core/table_filter.ts";
+import { rmSync } from "../../runtime/file_entries.ts";
 import { readLocalSchema } from "../../schema/admin.ts";
 import { decodeSchema, encodeSchema, readAppliedSchema, writeAppliedSchema } from "../../schema/cluster_schema.ts";
 import { settleOwnLabels } from "../../schema/label_merge.ts";

@@ -3,10 +3,11 @@
  * CRC-32 of the image's ID and their zstd frame, and that frame.
  */
 import { Buffer } from "node:buffer";
-import { constants as flags, openSync, readSync, rmSync, writeSync } from "node:fs";
+import { constants as flags, openSync, readSync, writeSync } from "node:fs";
 import { join } from "node:path";
 import { constants, crc32, zstdCompressSync, zstdDecompressSync } from "node:zlib";
 import type { Clock } from "../../core/runtime_interface.ts";
+import { rmSync } from "../../runtime/file_entries.ts";
 import { closeOnExit, PRIVATE_FILE_MODE } from "../../runtime/files.ts";
 import { removeDatabaseGradually } from "../../state/data_directory.ts";
 import type { ImageHeader } from "../../wire/image_codec.ts";

@@ -1,10 +1,10 @@
 /** The jobs that give a database another node's schema and rows, from a migration's image or from a snapshot. */
-import { rmSync } from "node:fs";
 import { join } from "node:path";
 import type { Database } from "../../core/database_interface.ts";
 import { UnsupportedSchemaError } from "../../core/errors.ts";
 import { formatCount } from "../../core/format.ts";
 import { renameDurably } from "../../runtime/atomic_file.ts";
+import { rmSync } from "../../runtime/file_entries.ts";
 import { hasLittleMemory } from "../../runtime/memory_limit.ts";
 import { type AgreedSchema, readAppliedSchema, writeAppliedSchema } from "../../schema/cluster_schema.ts";
 import { readLocalSchema } from "../../schema/admin.ts";

@@ -1,8 +1,9 @@
 /** Holds the messages behind a full queue in a temporary file, so that a node can read on without applying. */
 import { Buffer } from "node:buffer";
-import { closeSync, openSync, readSync, rmSync, writeSync } from "node:fs";
+import { closeSync, openSync, readSync, writeSync } from "node:fs";
 import type { StreamMessage } from "../../core/change_stream_interface.ts";
 import { assertInvariant } from "../../core/errors.ts";
+import { rmSync } from "../../runtime/file_entries.ts";
 import { PRIVATE_FILE_MODE } from "../../runtime/files.ts";
 import type { Acceptance, Delivery } from "../../wire/acceptance.ts";
 import { decodeMessage } from "../../wire/message_codec.ts";

@@ -1,5 +1,5 @@
 /** Lets a node read a large snapshot from its donor's disk, so that the brokers need no space for it. */
-import { existsSync, rmSync } from "node:fs";
+import { existsSync } from "node:fs";
 import { open } from "node:fs/promises";
 import { join } from "node:path";
 import { MAX_READ_BYTES, PeerClient, servePeers } from "../../cluster/peer_client.ts";
@@ -9,6 +9,7 @@ import { EXIT, MarmotError } from "../../core/errors.ts";
 import type { Runtime } from "../../core/runtime_interface.ts";
 import type { Store } from "../../core/store_interface.ts";
 import { collectBuffers } from "../../runtime/buffer_collector.ts";
+import { rmSync } from "../../runtime/file_entries.ts";
 import type { SnapshotOptions } from "../create.ts";
 import { listManifestNames, removeSnapshot } from "../manifest.ts";
 import { FilesystemStore } from "../filesystem_store.ts";

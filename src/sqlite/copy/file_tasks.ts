@@ -1,7 +1,8 @@
 /** The operations on whole database files that run in worker threads. Each opens its own connections. */
 import { spawnSync } from "node:child_process";
-import { closeSync, fdatasyncSync, fstatSync, openSync, renameSync, statSync } from "node:fs";
+import { closeSync, fdatasyncSync, fstatSync, openSync, statSync } from "node:fs";
 import { backup, DatabaseSync } from "node:sqlite";
+import { renameSync } from "../../runtime/file_entries.ts";
 import { id } from "../driver/quote.ts";
 import { defineTasks } from "../driver/worker_thread.ts";
 

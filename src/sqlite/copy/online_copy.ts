@@ -1,8 +1,9 @@
 /** Makes a consistent copy of a database while other processes write to it. */
 import { execFile } from "node:child_process";
-import { existsSync, rmSync, statSync, writeFileSync } from "node:fs";
+import { existsSync, statSync, writeFileSync } from "node:fs";
 import { promisify } from "node:util";
 import type { Database } from "../../core/database_interface.ts";
+import { rmSync } from "../../runtime/file_entries.ts";
 import { PRIVATE_FILE_MODE, readFileSize } from "../../runtime/files.ts";
 import { BUSY_TIMEOUT_MS, sqliteProblem } from "../driver/connection.ts";
 import { journalMode } from "../driver/pragmas.ts";

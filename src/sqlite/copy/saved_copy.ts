@@ -1,9 +1,9 @@
 /** Writes the copy that a maintenance has saved back into the live file, which other processes may have open. */
 import { randomUUID } from "node:crypto";
-import { rmSync } from "node:fs";
 import type { Database } from "../../core/database_interface.ts";
 import { errorMessage } from "../../core/errors.ts";
 import type { Log } from "../../core/runtime_interface.ts";
+import { rmSync } from "../../runtime/file_entries.ts";
 import { hasInternalTables, readMetadata, writeMetadata } from "../catalog/internal_tables.ts";
 import { schemaVersion } from "../catalog/introspect.ts";
 import { transaction } from "../driver/connection.ts";

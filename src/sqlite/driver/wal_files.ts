@@ -4,9 +4,10 @@
  *
  * Only an empty WAL is kept, because it cannot damage a backup that later replaces the database.
  */
-import { existsSync, rmSync, statSync } from "node:fs";
+import { existsSync, statSync } from "node:fs";
 import { DatabaseSync } from "node:sqlite";
 import { unlessFailing } from "../../core/errors.ts";
+import { rmSync } from "../../runtime/file_entries.ts";
 import { openTransactions } from "../../runtime/open_transactions.ts";
 
 const GROUP_AND_OTHER_READ = 0o044;

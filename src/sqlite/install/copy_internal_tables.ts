@@ -3,7 +3,7 @@
  * Updates are incremental because there may be millions of parked changes. Each update is one transaction on the
  * backup, so a crash leaves the previous backup intact.
  */
-import { existsSync, rmSync } from "node:fs";
+import { existsSync } from "node:fs";
 import { unlessFailing } from "../../core/errors.ts";
 import type { Database } from "../../core/database_interface.ts";
 import { sum } from "../../core/numbers.ts";
@@ -22,6 +22,7 @@ import {
 } from "../catalog/internal_tables.ts";
 import { id, quoteString } from "../driver/quote.ts";
 import { renameDurably } from "../../runtime/atomic_file.ts";
+import { rmSync } from "../../runtime/file_entries.ts";
 import { MAX_ROWID } from "../mirror/mirror_table.ts";
 
 /**

@@ -1,5 +1,4 @@
 /** Replays archived messages onto a snapshot, using the same apply code as a running node. */
-import { rmSync } from "node:fs";
 import type { ShardQueues } from "../../../replication/apply/shard_queues.ts";
 import type { ApplyLimits } from "../../../replication/apply/throttle.ts";
 import type { Database } from "../../../core/database_interface.ts";
@@ -12,6 +11,7 @@ import type { JobSettings } from "../../../replication/migration/job_context.ts"
 import { runJob } from "../../../replication/migration/job_thread.ts";
 import { locateImage, writeRange } from "../../../replication/migration/packed_image.ts";
 import { createDirectoryDurably } from "../../../runtime/atomic_file.ts";
+import { rmSync } from "../../../runtime/file_entries.ts";
 import { readAppliedSchema } from "../../../schema/cluster_schema.ts";
 import { commitsMigration, decodeChunk } from "../../../wire/image_codec.ts";
 import { SegmentDamagedError } from "../archive/archive.ts";

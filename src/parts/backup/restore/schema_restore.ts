@@ -2,9 +2,9 @@
  * Restores a running cluster to a time before a migration. The command replaces the tables on its own node, as an
  * application would, and the node publishes that like any other migration under the write lease.
  */
-import { rmSync } from "node:fs";
 import type { Database } from "../../../core/database_interface.ts";
 import { isMirror, toApplicationName } from "../../../core/table_filter.ts";
+import { rmSync } from "../../../runtime/file_entries.ts";
 import { readLocalSchema } from "../../../schema/admin.ts";
 import { type AgreedSchema, readAppliedSchema } from "../../../schema/cluster_schema.ts";
 import type { LocalSchema } from "../../../schema/reconcile.ts";
