@@ -265,6 +265,8 @@ export async function collectReports(
 class Poll {
   private readonly reports: Map<string, NodeReport>;
   private readonly responded = new Set<string>();
+  /** The nodes that are listed as stopped but may have started again. A node claims its ID before it can report. */
+  private readonly returning: Set<string>;
   private readonly alarm = new Alarm();
   private readonly sparesDevices: boolean;
   private lastProgressAt = 0;
@@ -277,6 +279,7 @@ class Poll {
   ) {
     this.reports = new Map(directory.map((node) => [node.id, node]));
     this.sparesDevices = id.startsWith(SERVERS_POLL_PREFIX);
+    this.returning = new Set(directory.filter((node) => node.call === null && this.isDirect(node)).map(({ id }) => id));
   }
 
   private isDirect({ features }: NodeReport): boolean {
@@ -284,7 +287,8 @@ class Poll {
   }
 
   private listAwaited(): NodeReport[] {
-    return [...this.reports.values()].filter(({ id, call }) => call !== null && !this.responded.has(id))
+    return [...this.reports.values()]
+      .filter(({ id, call }) => (call !== null || this.returning.has(id)) && !this.responded.has(id))
       .filter((node) => !(this.sparesDevices && node.device && this.isDirect(node)));
   }
 
@@ -317,6 +321,7 @@ class Poll {
     for (;;) {
       const woken = this.alarm.next();
       if (this.needsRollCall || !supportsDirectPolls(registry)) await this.readRollCall();
+      await this.dropUnclaimed();
       const remainingMs = this.lastProgressAt + timeoutMs - clock.now();
       if (this.listAwaited().length === 0 || remainingMs <= 0) return;
       const dueAt = clock.now() + CHECK_INTERVAL_MS;
@@ -325,6 +330,14 @@ class Poll {
       // Responses stay unread while this process is blocked, so that time does not count.
       this.lastProgressAt = Math.min(clock.now(), this.lastProgressAt + Math.max(0, clock.now() - dueAt));
     }
+  }
+
+  /** Stops waiting for the stopped nodes whose ID no process claims. A stopping node releases its claim last. */
+  private async dropUnclaimed(): Promise<void> {
+    const stopped = this.listAwaited().filter(({ call }) => call === null);
+    await Promise.all(stopped.map(async ({ id }) => {
+      if (!await this.registry.isLeased?.(id)) this.returning.delete(id);
+    }));
   }
 
   private async readRollCall(): Promise<void> {

@@ -23,6 +23,7 @@ const RESEND_INTERVAL_MS = 2_000;
 /** How long the node has to accept the request. */
 const ACCEPT_TIMEOUT_MS = 30_000;
 const MAX_LISTED_ROWS = 20;
+const CLAIMED_ADVICE = ", although it is running or has only just ended. Check its log, and try again.";
 
 interface VerifyOptions {
   readonly table: string | undefined;
@@ -55,8 +56,10 @@ export async function verify(
     try {
       const report = await waitForReport(context, broker, place, request);
       const exitCode = report.isEqual ? EXIT.ok : EXIT.failure;
+      const claims = await Promise.all(report.silent.map((id) => broker.registry.isLeased?.(id)));
+      const claimed = report.silent.filter((_, index) => claims[index]);
       return {
-        text: formatReport(report, context.dbPath, table, context.site.named === undefined),
+        text: formatReport(report, context.dbPath, table, context.site.named === undefined, claimed),
         json: report,
         exitCode,
       };
@@ -107,12 +110,14 @@ async function waitForReport(
  * Formats the report as text.
  * @param dbPath The database path to use in suggested commands.
  * @param onlyTable The value of --table. The suggested repair keeps it, or it would change rows that were not listed.
+ * @param claimed The silent nodes whose ID a process still claims. They must not be forgotten.
  */
 export function formatReport(
   report: VerifyReport,
   dbPath: string,
   onlyTable: string | undefined,
   isMain = true,
+  claimed: readonly string[] = [],
 ): string {
   const { nodes, silent, differing, differences, rows, tables, unfinished, published, skipped, settled } = report;
   const names = new Map(nodes.map(({ id, name }) => [id, name]));
@@ -132,7 +137,8 @@ export function formatReport(
     if (!listed.has(fold(table))) lines.push(`${table} was not compared: ${reason}`);
   }
   for (const node of silent) {
-    lines.push(`${getNodeName(node)} did not respond${isMain ? suggestForget(node, dbPath) : ""}`);
+    const advice = claimed.includes(node) ? CLAIMED_ADVICE : isMain ? suggestForget(node, dbPath) : "";
+    lines.push(`${getNodeName(node)} did not respond${advice}`);
   }
   if (published > 0) lines.push(`Published ${formatCount(published, "row")} from the source node to all nodes.`);
   for (const { table, node } of settled) {

@@ -33,3 +33,11 @@ test("the summary agrees with the number of differing rows", () => {
   assert.match(formatReport(REPORT, "/app.db", undefined), /: 1 row differs\.$/m);
   assert.match(formatReport({ ...REPORT, differences: 2 }, "/app.db", undefined), /: 2 rows differ\.$/m);
 });
+
+test("suggests forgetting a silent node only if no process claims its ID", () => {
+  const report = { ...REPORT, silent: ["2"] };
+  assert.match(formatReport(report, "/app.db", undefined), /b:\/app\.db did not respond\. .* marmot forget /);
+  const ofRunningNode = formatReport(report, "/app.db", undefined, true, ["2"]);
+  assert.match(ofRunningNode, /b:\/app\.db did not respond, although it is running/);
+  assert.doesNotMatch(ofRunningNode, /forget/);
+});
