@@ -100,18 +100,20 @@ interface VerificationContext {
 /** A local table and the shard on which it is being compared. */
 interface TableShard {
   readonly shard: number;
+  /** False if only the rows of that shard are compared. A digest includes those of all shards. */
+  readonly acceptsDigest: boolean;
   readonly name: string;
   readonly shape: TableShape;
   readonly collations: readonly string[];
   readonly scan: Scan;
 }
 
-/** The state of one table's comparison on one shard. */
+/** The state of one table's comparison. */
 interface Scan {
+  /** The shards that carry the table's rows. */
+  readonly shards: readonly number[];
   chunkRows: number;
   maxChunkRows: number;
-  /** False if a digest would include the rows of other shards. */
-  readonly acceptsDigest: boolean;
   /** The number of chunks to start before their size doubles again. */
   steadyChunks: number;
   differences: number;
@@ -164,7 +166,7 @@ export class Verification {
     }
     for (const table of tables) {
       result.table = table;
-      for (const shard of node.listShards(table)) await this.compareTable(table, shard, signal);
+      await this.compareTable(table, signal);
       this.startStep(async (earlier) => {
         await earlier;
         await this.reportOutlier(table, signal);
@@ -200,24 +202,28 @@ export class Verification {
     this.steps.push(finished);
   }
 
-  /** Waits until the chunk after the one that has just started is due. */
-  private async waitForNextChunk(signal: AbortSignal): Promise<void> {
+  /**
+   * Waits until the chunk after the one that has just started is due.
+   * @param isSmall True if that chunk is a whole table, which is read too quickly to delay replication.
+   */
+  private async waitForNextChunk(isSmall: boolean, signal: AbortSignal): Promise<void> {
     const { steps, plan: { rest, members }, context: { node, clock } } = this;
     const [start, latest] = [node.now(), steps.at(-1)!];
     const window = rest > 0 ? 1 : Math.min(MAX_QUEUED_MESSAGES, Math.max(2, MAX_AWAITED_RESPONSES / members.length));
     while (steps.length >= window) await steps.shift();
     if (rest > 0) return await clock.sleep(Math.min(MAX_REST_MS, rest * (node.now() - start)), signal);
+    if (isSmall) return;
     const pause = (stop: AbortSignal) => clock.sleep(CHUNK_INTERVAL_MS, AbortSignal.any([stop, signal]));
     await sleepUntilWoken(latest.then(() => {}), pause);
   }
 
   /** Starts the comparison of every chunk of a table. The last ones may still be running when this method returns. */
-  private async compareTable(name: string, shard: number, signal: AbortSignal): Promise<void> {
+  private async compareTable(name: string, signal: AbortSignal): Promise<void> {
     const { node } = this.context;
     const scan: Scan = {
+      shards: node.listShards(name),
       chunkRows: FIRST_CHUNK_ROWS,
       maxChunkRows: MAX_CHUNK_ROWS,
-      acceptsDigest: node.listShards(name).length === 1,
       steadyChunks: 0,
       differences: 0,
       isOver: false,
@@ -238,10 +244,10 @@ export class Verification {
         return;
       }
       const { shape, table, upTo } = resolved;
-      const target = { shard, name, shape, collations: table.collations, scan };
+      const target = { shard: scan.shards[0]!, acceptsDigest: true, name, shape, collations: table.collations, scan };
       scan.chunkRows = Math.min(scan.maxChunkRows, scan.steadyChunks-- <= 0 ? 2 * scan.chunkRows : scan.chunkRows);
       this.startStep((earlier) => this.compareRange(target, after, upTo, earlier, signal));
-      await this.waitForNextChunk(signal);
+      await this.waitForNextChunk(after === undefined && upTo === undefined, signal);
       next = upTo;
     } while (next !== undefined && !scan.isOver);
   }
@@ -260,7 +266,8 @@ export class Verification {
       if (scan.isOver) return;
       if (chunk === undefined) this.result.abandoned.add(name);
       const isUnrelated = scan.differences >= MAX_TABLE_DIFFERENCES && this.plan.from === undefined;
-      if (chunk?.end !== undefined && isUnrelated) this.result.unfinished.push(shape.table);
+      const hasRest = chunk?.end !== undefined || !target.acceptsDigest && target.shard !== scan.shards.at(-1);
+      if (hasRest && isUnrelated) this.result.unfinished.push(shape.table);
       scan.isOver = chunk === undefined || isUnrelated;
       scan.maxChunkRows = chunk?.isDigested ? MAX_DIGESTED_CHUNK_ROWS : MAX_CHUNK_ROWS;
       if (!chunk?.isCut) return;
@@ -293,24 +300,31 @@ export class Verification {
     earlier: Promise<unknown>,
     signal: AbortSignal,
   ): Promise<{ end: Key | undefined; rows: number; isCut: boolean; isDigested: boolean } | undefined> {
-    let [end, isCut, acceptsDigest] = [upTo, false, target.scan.acceptsDigest];
+    let [end, isCut, acceptsDigest] = [upTo, false, target.acceptsDigest];
     for (;;) {
       const keys = [after, end].filter((key) => key !== undefined).map((key) => ({ key, digest: 0n }));
       const chunk = { rows: keys, before: after === undefined ? 0 : 1 };
       const sums = await this.queryNodes(target, { ...chunk, kind: "sums", buckets: [], acceptsDigest }, signal);
       if (sums.size < 2) return undefined;
       const digests = [...sums.values()].map(({ digests }) => digests);
-      if (digests.some((list) => list !== undefined && list.length > 0)) {
-        const equal = findEqualPart([...sums.values()]);
-        if (equal !== undefined) {
-          this.result.rows += equal.count;
-          return {
-            end: equal.isCut ? equal.rows[0]!.key : end,
-            rows: equal.count,
-            isCut: equal.isCut || isCut,
-            isDigested: true,
-          };
+      const equal = findEqualPart([...sums.values()]);
+      if (equal !== undefined) {
+        this.result.rows += equal.count;
+        return {
+          end: equal.isCut ? equal.rows[0]!.key : end,
+          rows: equal.count,
+          isCut: equal.isCut || isCut,
+          isDigested: true,
+        };
+      }
+      if (acceptsDigest && target.scan.shards.length > 1) {
+        // Only the rows of the request's own shard are at the same stream position on all nodes.
+        for (const shard of target.scan.shards) {
+          await this.compareRange({ ...target, shard, acceptsDigest: false }, after, end, earlier, signal);
         }
+        return { end, rows: 0, isCut: false, isDigested: false };
+      }
+      if (digests.some((list) => list !== undefined && list.length > 0)) {
         // Only the sums of the rows can tell whether the chunk differs, and where.
         acceptsDigest = false;
         continue;

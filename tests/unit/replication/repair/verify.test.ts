@@ -366,3 +366,46 @@ test("finds a difference beside each point at which the nodes cut their digests"
     writeUncaptured(pair.b, `UPDATE t SET v = -v WHERE id = ${id}`);
   }
 });
+
+test("compares a sharded table once, and only a differing chunk on each shard", async () => {
+  const streams = [1, 2, 3, 4].map((shard) => new MemoryStream(`changes-${shard}`));
+  let time = 0;
+  await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, v)", { streams, now: () => time += 0.01 });
+  const converged = () => converge([pair.a.node, pair.b.node], streams);
+  const verify = async (options?: { from: string }) => {
+    const starts = streams.map(({ messages }) => messages.length);
+    const result = await runVerification({ ...pair, converged }, options);
+    const kinds = streams.map(({ messages }, shard) =>
+      messages.slice(starts[shard]).flatMap(({ data }) => listVerifyKinds(data))
+    );
+    return { ...result, requests: kinds.map((sent) => sent.filter((kind) => kind === "sums").length) };
+  };
+  pair.a.run(FILL);
+  await converged();
+  const equal = await verify();
+  assert.deepEqual([equal.rows, equal.differences, equal.requests.slice(1)], [3_000, 0, [0, 0, 0]]);
+
+  writeUncaptured(pair.b, "UPDATE t SET v = -v WHERE id <= 20");
+  const differing = await verify();
+  assert.deepEqual([differing.rows, differing.differences, differing.requests.slice(1)], [3_000, 20, [1, 1, 1]]);
+  assert.equal((await verify({ from: pair.b.node.id })).published, 20);
+  await converged();
+  assert.deepEqual(pair.a.rows("SELECT count(*) FROM t WHERE v < 0"), [[20]]);
+
+  // The limit of differences is reached in the last chunk, before its last shards.
+  writeUncaptured(pair.b, "UPDATE t SET v = NULL WHERE id > 1400");
+  assert.deepEqual((await verify()).unfinished, ["t"]);
+});
+
+test("does not pause between small tables", async () => {
+  const tables = Array.from({ length: 5 }, (_, index) => `CREATE TABLE t${index}(id INTEGER PRIMARY KEY, v)`);
+  await using pair = await corePair(tables.join(";"));
+  await pair.converged();
+  const { repair } = pair.a.node.engine as unknown as { repair: RepairCoordinator };
+  let pauses = 0;
+  const clock = { now: () => 0, sleep: () => Promise.resolve(void pauses++) };
+  const verification = repair.createVerification({ members: [pair.a.node.id, pair.b.node.id], rest: 0 }, clock);
+  const running = verification.run(new AbortController().signal);
+  for (let round = 0; verification.result.tablesDone < tables.length && round < 500; round++) await pair.converged();
+  assert.deepEqual([(await running).tablesDone, pauses], [tables.length, 0]);
+});
