@@ -28,10 +28,16 @@ export async function announceMemberRules(registry: Registry, context: RunningCo
     if (!schema.isKnown || !migrations.allows("write")) return RETRY_MS;
     const mark = schema.isReplicated ? "" : migrations.history.readMark();
     if (mark === undefined) return RETRY_MS;
+    const hasDevices = nodeIds.values().some(isRestrictedId);
     if (schema.isReplicated) local = undefined;
-    else if (mark !== local?.mark) local = { mark, schema: replication.readMemberSchema() };
+    else if (mark !== local?.mark) {
+      const migrated = replication.readMemberSchema();
+      // The migration's conversions would overwrite the edits that devices have held for it.
+      if (hasDevices) await replication.waitUntilAcknowledged(context.signal);
+      local = { mark, schema: migrated };
+    }
     // Without limits, a device that has just joined only waits. Reading them costs a query after every commit.
-    const idLimits = nodeIds.values().some(isRestrictedId) ? replication.listRaisedIdLimits() : {};
+    const idLimits = hasDevices ? replication.listRaisedIdLimits() : {};
     const own = { id: nodeId, name, ...replication.tablePatterns, idLimits, schema: local?.schema };
     const inputs = JSON.stringify([writes, mark, { ...own, schema: undefined }, ...nodeIds]);
     if (inputs === announced) return;

@@ -1,6 +1,7 @@
 /**
  * Keeps a device's changes pending while a full member would set some of them aside, or would repeat their migration.
- * It holds back all tables, because a transaction can span them. See docs/internals/roles.md.
+ * It holds back all tables, because a transaction can span them, unless the device only has tables of its own. See
+ * docs/internals/roles.md.
  */
 import type { Database } from "../core/database_interface.ts";
 import { getOrCreate } from "../core/maps.ts";
@@ -8,13 +9,16 @@ import type { Condition, Problems } from "../core/problems.ts";
 import type { Runtime } from "../core/runtime_interface.ts";
 import { getExclusionReason } from "../core/table_filter.ts";
 import { runTask } from "../core/task_runner.ts";
-import { awaitsFirstSchema, HISTORY_CHANGE, listDeviceChanges } from "../schema/device_changes.ts";
+import { awaitsFirstSchema, type DeviceChanges, findDeviceChanges, HISTORY_CHANGE } from "../schema/device_changes.ts";
 import type { SchemaReplicator } from "../schema/replicator.ts";
 import { HistoryWatch } from "../sqlite/ddl/history_watch.ts";
 import { hasMigrationTool } from "../sqlite/ddl/migration_tables.ts";
 import { transaction } from "../sqlite/driver/connection.ts";
+import { readGaps } from "../sqlite/metadata/capture_gaps.ts";
 import { computeBaseIdLimit, PendingIds } from "../sqlite/metadata/device_ids.ts";
-import { type ClusterRules, listUnknownParts, MEMBER_RULES_KEY } from "./apply/member_rules.ts";
+import { forgetIgnoredVersion, ignoreUserVersion, readMigrationVersion } from "../sqlite/ddl/ignored_version.ts";
+import { type ClusterRules, findUnknownParts, MEMBER_RULES_KEY } from "./apply/member_rules.ts";
+import type { HeldState } from "./apply/merged_updates.ts";
 import type { TableMapping } from "./apply/table_mapping.ts";
 import type { BrokerLink } from "./broker_link.ts";
 import type { Engine } from "./engine.ts";
@@ -24,7 +28,13 @@ const REGISTRY_POLL_INTERVAL_MS = 30_000;
 const MAX_LISTED_PARTS = 3;
 
 /** A device is "undecided" until it knows the cluster's schema or rules. That is no fault. */
-type Verdict = { readonly kind: "accepted" | "undecided" } | { readonly kind: "held"; readonly reason: string };
+interface Verdict {
+  readonly kind: "accepted" | "undecided" | "held";
+  /** The fault, if something is held. */
+  readonly reason?: string;
+  /** The tables that are held although the others are accepted. */
+  readonly ownTables?: readonly string[];
+}
 
 const ACCEPTED: Verdict = { kind: "accepted" };
 const UNDECIDED: Verdict = { kind: "undecided" };
@@ -57,9 +67,21 @@ export class DeviceHold {
     this.history = new HistoryWatch(options.db);
   }
 
+  get state(): HeldState | undefined {
+    if (this.options.schema.isReplicated) return undefined;
+    return this.compared?.verdict.kind === "held" ? "holding" : "released";
+  }
+
+  /** True until `state` is known, if pending entries could meet another node's change. */
+  get delaysApply(): boolean {
+    const { schema, engine: { publishers, capture } } = this.options;
+    return !schema.isReplicated && (this.compared?.verdict ?? UNDECIDED) === UNDECIDED &&
+      publishers.some((_, shard) => capture.hasUnread(shard));
+  }
+
   /** Keeps the fault and `isHolding` current. Throws if the database is locked. */
   step(scans: number): void {
-    if (this.isHolding || scans !== this.checkedScans) this.mayPublish();
+    if (this.isHolding || this.compared?.verdict !== ACCEPTED || scans !== this.checkedScans) this.mayPublish();
     this.checkedScans = scans;
   }
 
@@ -67,11 +89,12 @@ export class DeviceHold {
   mayPublish(): boolean {
     const { engine } = this.options;
     const bySchema = this.checkSchema();
-    const verdict = bySchema === ACCEPTED ? this.checkIds() : bySchema;
-    this.isHolding = verdict !== ACCEPTED;
+    const hasRestarted = bySchema.kind === "accepted" && engine.holdTables("role", new Set(bySchema.ownTables));
+    const verdict = bySchema.kind === "accepted" ? this.checkIds() ?? bySchema : bySchema;
+    this.isHolding = verdict.kind !== "accepted";
     if (verdict === ACCEPTED) this.condition.clear();
-    if (verdict.kind !== "held") return !this.isHolding;
-    this.condition.raise(verdict.reason, {}, "changes_held");
+    if (verdict.reason !== undefined) this.condition.raise(verdict.reason, {}, "changes_held");
+    if (verdict.kind !== "held") return !this.isHolding && !hasRestarted;
     // Receivers would keep the first parts, and no other message can follow them.
     if (engine.publishers.some((_, shard) => !engine.capture.isBetweenBatches(shard))) {
       engine.restartPublishers("the cluster would not accept the rest of a batch");
@@ -87,9 +110,24 @@ export class DeviceHold {
     const reference = schema.isReplicated ? `${schema.appliedVersion} ${schema.hasMismatch}` : this.followRules();
     const inputs = [mark, engine.mapping, schema.setting, reference];
     if (!this.compared?.inputs.every((input, index) => input === inputs[index])) {
-      this.compared = { inputs, verdict: transaction(db, "DEFERRED", () => this.compareSchema()) };
+      const verdict = transaction(db, "DEFERRED", () => this.compareSchema());
+      const mayIgnoreVersion = verdict.kind !== "accepted" && readMigrationVersion(db) !== 0;
+      this.compared = { inputs, verdict: mayIgnoreVersion ? this.compareWithoutVersion() ?? verdict : verdict };
     }
     return this.compared!.verdict;
+  }
+
+  /** Ignores the `user_version` for good if it is the only obstacle, and no pending write can be its migration's. */
+  private compareWithoutVersion(): Verdict | undefined {
+    const { db, engine } = this.options;
+    return engine.writeWithInstalledSchema(() => {
+      ignoreUserVersion(db);
+      const verdict = this.compareSchema();
+      const logged = [...engine.mapping.logs].filter(([, log]) => log.lowest() !== undefined).map(([name]) => name);
+      const written = [...logged, ...readGaps(db).map(({ table }) => table)];
+      if (verdict.kind === "accepted" && written.every((table) => verdict.ownTables?.includes(table))) return verdict;
+      forgetIgnoredVersion(db);
+    });
   }
 
   private compareSchema(): Verdict {
@@ -97,34 +135,40 @@ export class DeviceHold {
     if (schema.isReplicated) return this.compareWithCluster();
     if (schema.setting !== "auto" || !hasMigrationTool(db)) return this.compareWithMembers();
     // A member that runs this migration ends "auto" and sends an image, which must arrive before this node's rows leave.
-    const changes = awaitsFirstSchema(db) ? [HISTORY_CHANGE] : listDeviceChanges(db);
-    return changes.length === 0 ? ACCEPTED : holdForSchema("the cluster", changes, "a");
+    const changes = awaitsFirstSchema(db) ? { parts: [HISTORY_CHANGE] } : findDeviceChanges(db);
+    return changes.parts.length === 0 ? ACCEPTED : holdForSchema("the cluster", changes, "a");
   }
 
   private compareWithCluster(): Verdict {
     const { db, schema } = this.options;
-    const changes = listDeviceChanges(db);
-    if (changes.length === 0) return ACCEPTED;
+    const changes = findDeviceChanges(db);
+    if (changes.parts.length === 0) return ACCEPTED;
     return schema.isApplied || schema.hasMismatch ? holdForSchema("the cluster", changes, "a") : UNDECIDED;
   }
 
   private compareWithMembers(): Verdict {
     const { rules, options: { db, engine } } = this;
     if (rules === undefined) return UNDECIDED;
-    for (const member of rules.members) {
-      const unknown = listUnknownParts(db, engine.mapping, member, rules.superseded);
-      if (unknown.length > 0) return holdForSchema(member.name, unknown, "every");
-    }
-    return ACCEPTED;
+    const verdicts = rules.members.flatMap((member) => {
+      const unknown = findUnknownParts(db, engine.mapping, member, rules.superseded);
+      return unknown.parts.length === 0 ? [] : holdForSchema(member.name, unknown, "every");
+    });
+    if (verdicts.length === 0) return ACCEPTED;
+    return verdicts.find(({ kind }) => kind === "held") ??
+      { ...verdicts[0]!, ownTables: verdicts.flatMap(({ ownTables }) => ownTables!) };
   }
 
-  /** The device's own counter says nothing about the members', because its own inserts have raised it. */
-  private checkIds(): Verdict {
+  /**
+   * Returns undefined if the members accept the IDs. The device's own counter says nothing about theirs, because its own
+   * inserts have raised it.
+   */
+  private checkIds(): Verdict | undefined {
     const { db, engine: { installed, mapping, capture, applier } } = this.options;
     const pendingIds = getOrCreate(this.pendingIds, mapping, () => new PendingIds(db));
     // The stream stores a row later than anything that this node has read.
     const baseLimit = computeBaseIdLimit(applier.cursor(0).time);
     for (const [name, table] of installed.captured) {
+      if (capture.isTableHeld(name)) continue;
       const scannedSeq = capture.getScannedSeq(name);
       const highest = pendingIds.findHighest(table, scannedSeq);
       if (highest > baseLimit) {
@@ -136,7 +180,6 @@ export class DeviceHold {
       }
       pendingIds.accept(table, scannedSeq);
     }
-    return ACCEPTED;
   }
 
   /** Most devices never need the rules, so they are read from the first call on. Returns undefined until then. */
@@ -156,11 +199,14 @@ export class DeviceHold {
   }
 }
 
-function holdForSchema(receiver: string, parts: readonly string[], members: "a" | "every"): Verdict {
+function holdForSchema(receiver: string, { parts, ownTables }: DeviceChanges, members: "a" | "every"): Verdict {
   const listed = parts.slice(0, MAX_LISTED_PARTS).join(", ") + (parts.length > MAX_LISTED_PARTS ? " and more" : "");
-  const reason = `this device's writes wait, because ${receiver} lacks its changes to ${listed}. Run the same ` +
-    `migration on ${members} full member. If a table is only for this device, add it to --exclude here`;
-  return { kind: "held", reason };
+  const cause = ownTables === undefined
+    ? `this device's writes wait, because ${receiver} lacks its changes to ${listed}`
+    : `this device's writes to its new tables wait, because ${receiver} lacks ${listed}`;
+  const reason = `${cause}. Run the same migration on ${members} full member. If a table is only for this device, ` +
+    "add it to --exclude here";
+  return ownTables === undefined ? { kind: "held", reason } : { kind: "accepted", reason, ownTables };
 }
 
 function holdForIds(receiver: string, table: string): Verdict {

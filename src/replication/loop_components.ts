@@ -103,7 +103,7 @@ export class LoopComponents {
     this.work = options.lease;
     const disk = runtime.createCommitSync?.(place.dbPath);
     this.durability = disk && new Durability(disk, runtime.clock, problems, control.signal);
-    this.placements = new TablePlacements(shards, problems, (tables) => this.holdTables(tables));
+    this.placements = new TablePlacements(shards, problems, (tables) => this.engine.holdTables("placement", tables));
     this.commits = new CommitWatcher(db);
     this.windows = this.createCommitWindows();
     this.gaps = this.createWorkGaps();
@@ -231,6 +231,7 @@ export class LoopComponents {
       hasCurrentSchema: () => this.hasCurrentSchema(),
       hasPostponed: (shard) => this.apply.countPostponed(shard) > 0,
       mustHoldChanges: () => this.deviceHold?.mayPublish() === false,
+      getHeldState: () => this.deviceHold?.state,
       // Repairs and conflict records carry rows too.
       receives: (shard) => this.link.subscribers[shard]?.stopped.reason === undefined && !this.deviceHold?.isHolding,
       repairsForeignKeys: !this.isReadOnly,
@@ -399,10 +400,6 @@ export class LoopComponents {
     const { db, schema, migrations, options: { nodeSettings: { restriction } } } = this;
     if (!schema.isKnown || schema.isOutdated || migrations.isPending) return false;
     return schema.isReplicated ? readSchemaSetting(db) === "images" : may(restriction, "change the schema");
-  }
-
-  private holdTables(tables: ReadonlySet<string>): void {
-    if (this.engine.capture.holdTables(tables)) this.engine.restartPublishers("a table can be published again");
   }
 
   /** Returns true if a commit without which nothing more can be published must wait for leased work or a start. */

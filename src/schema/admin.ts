@@ -11,8 +11,9 @@ import { assignStableIds, readStableIds, unifyStableIds } from "../sqlite/ddl/st
 import { readLegacyObjectKeys } from "../sqlite/catalog/name_rules.ts";
 import { objectKey, readSchemaObjects } from "../sqlite/ddl/schema_objects.ts";
 import { isLiteral } from "../sqlite/catalog/statement_check.ts";
-import { readApplicationId, readUserVersion } from "../sqlite/ddl/user_version.ts";
+import { readApplicationId } from "../sqlite/ddl/user_version.ts";
 import { fold } from "../sqlite/driver/quote.ts";
+import { readMigrationVersion } from "../sqlite/ddl/ignored_version.ts";
 import { isInMigration, mayCopyMigrations, updatePendingMigration } from "../sqlite/metadata/pending_migration.ts";
 import { bytesToHex } from "../wire/bytes.ts";
 import {
@@ -45,11 +46,12 @@ export function readLocalSchema(
   const objects = readSchemaObjects(db);
   const tables = objects.filter(({ type }) => type === "table").map(({ name }) => name);
   const captured = new Set(readCapturedTables(db).tables.map(({ name }) => fold(name)));
-  const step = { before: readAppliedSchema(db).objects, after: objects };
+  const applied = readAppliedSchema(db);
+  const step = { before: applied.objects, after: objects };
   const known = followUncapturedRenames(db, readStableIds(db), step, captured);
   const names = assignStableIds(objects, known, () => bytesToHex(randomBytes(ID_BYTES)));
   const ledgers = readMigrationHistories(db, tables, (table) => captured.has(fold(table)));
-  const header = { userVersion: readUserVersion(db), applicationId: readApplicationId(db) };
+  const header = { userVersion: readMigrationVersion(db, applied.userVersion), applicationId: readApplicationId(db) };
   return { objects, names, ledgers, ...header, relabeled: readRelabeled(db, { objects, names }) };
 }
 

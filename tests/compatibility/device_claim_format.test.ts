@@ -1,4 +1,4 @@
-/** Reads a device's claim and a download's reused node ID, as version 0.14 wrote them. Never regenerate the fixture. */
+/** Reads a device's claim, reused node ID and ignored `user_version`, as version 0.14 wrote them. Never regenerate the fixture. */
 import assert from "node:assert/strict";
 import { Buffer } from "node:buffer";
 import { readFileSync } from "node:fs";
@@ -7,6 +7,7 @@ import { findObjection } from "../../src/replication/payload_check.ts";
 import { writeMetadata } from "../../src/sqlite/catalog/internal_tables.ts";
 import { openDatabase, transaction } from "../../src/sqlite/driver/connection.ts";
 import { removeIdentity } from "../../src/sqlite/install/node_identity.ts";
+import { readMigrationVersion } from "../../src/sqlite/ddl/ignored_version.ts";
 import { encodeMessage } from "../../src/wire/message_codec.ts";
 import { DiskCluster } from "../harness/in_process/disk_cluster.ts";
 
@@ -39,4 +40,16 @@ test("a download starts under the node ID that it is to reuse", async () => {
   }
   await device.start({ restriction });
   assert.equal(device.node!.id, nodeId);
+});
+
+test("a device keeps ignoring its user_version, unless the cluster has one", async () => {
+  await using cluster = await DiskCluster.create(schema);
+  await cluster.add();
+  const device = await cluster.add({ restriction });
+  await device.stop();
+  using db = openDatabase(device.path);
+  db.exec("PRAGMA user_version = 3");
+  assert.equal(readMigrationVersion(db), 3);
+  writeMetadata(db, ...FIXTURE.ignoredVersion as [string, string]);
+  assert.deepEqual([readMigrationVersion(db), readMigrationVersion(db, 2)], [0, 3]);
 });

@@ -46,6 +46,7 @@ import { PendingUpdates } from "./pending_updates.ts";
 import { UncapturedWrites } from "./uncaptured_writes.ts";
 import { type PaymentContext, SumPayments } from "./sum_payments.ts";
 import { Sums } from "./sums.ts";
+import type { HeldState } from "./merged_updates.ts";
 import type { MigrationView } from "./migration_view.ts";
 import { UnusableRowError, UnusableRows, type UnusableRowsOptions } from "./unusable_rows.ts";
 
@@ -74,6 +75,7 @@ export interface ApplierOptions
   readonly onLogged: ((hasYielded: boolean) => void) | undefined;
   /** Returns a priority if pending entries must yield to another node's message. */
   readonly findPriority: (delivery: Delivery) => LeasePriority | undefined;
+  readonly getHeldState?: (() => HeldState | undefined) | undefined;
 }
 
 /** Why a transaction changed nothing. */
@@ -615,6 +617,7 @@ export class Applier {
       this.uncaptured,
       this.sums,
       this.isMergeGateOpen(),
+      this.options.getHeldState?.(),
     );
     const write = changeFeed.withRecording(() => {
       if (schemaVersion(db) !== this.mapping.installed.version) return "schema changed";

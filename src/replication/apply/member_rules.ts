@@ -7,12 +7,18 @@ import { zstdCompressSync, zstdDecompressSync } from "node:zlib";
 import type { Database } from "../../core/database_interface.ts";
 import { RegistryKey } from "../../core/registry_client.ts";
 import { getExclusionReason, type TablePatterns, toApplicationName } from "../../core/table_filter.ts";
-import { HISTORY_CHANGE } from "../../schema/device_changes.ts";
+import { type DeviceChanges, HISTORY_CHANGE } from "../../schema/device_changes.ts";
 import { listMigrations, listStoredTables, readMigrationHistories } from "../../sqlite/ddl/migration_tables.ts";
 import { readUserVersion } from "../../sqlite/ddl/user_version.ts";
 import { fold } from "../../sqlite/driver/quote.ts";
 import type { InstalledState } from "../../sqlite/install/installed_state.ts";
-import { type HistoryRows, readHistoryRows, SchemaHistory } from "../../sqlite/metadata/schema_history.ts";
+import { readMigrationVersion } from "../../sqlite/ddl/ignored_version.ts";
+import {
+  type HistoryRows,
+  type KnownTable,
+  readHistoryRows,
+  SchemaHistory,
+} from "../../sqlite/metadata/schema_history.ts";
 import type { TableShape } from "../../wire/change.ts";
 import { knowsConstraints, matchColumns } from "./shape_fit.ts";
 import type { TableMapping } from "./table_mapping.ts";
@@ -72,22 +78,27 @@ export function updateRules(rules: ClusterRules, own: MemberRules, nodeIds: Read
   };
 }
 
-/** Lists the parts of this device's schema that a full member with a local schema has never had. */
-export function listUnknownParts(
+/** Finds the parts of this device's schema that a full member with a local schema has never had. */
+export function findUnknownParts(
   db: Database,
   { installed, logs }: TableMapping,
   member: MemberRules,
   superseded: readonly string[],
-): string[] {
+): DeviceChanges {
   const { schema } = member;
-  if (schema === undefined) return [];
+  if (schema === undefined) return { parts: [] };
   const known = new Set([...schema.migrations, ...superseded]);
-  const isAhead = readUserVersion(db) > schema.userVersion ||
+  const isAhead = readMigrationVersion(db, schema.userVersion) > schema.userVersion ||
     !known.isSupersetOf(new Set(readMigrations(db, installed)));
   const names = SchemaHistory.fromRows(db, schema.history);
   const unfit = [...installed.captured.keys()].map((name) => logs.get(name)!.shape)
     .filter((shape) => getExclusionReason(shape.table, member, shape) === undefined && !fitsHistory(shape, names));
-  return [...isAhead ? [HISTORY_CHANGE] : [], ...unfit.map(({ table }) => `table ${toApplicationName(table)}`)];
+  const parts = [...isAhead ? [HISTORY_CHANGE] : [], ...unfit.map(({ table }) => `table ${toApplicationName(table)}`)];
+  const isRemovedHere = ({ name, state }: KnownTable) =>
+    state === "captured" && ["renamed", "dropped"].includes(installed.names.tables.get(fold(name))?.state ?? "");
+  const isMigrated = isAhead || names.tables.values().some(isRemovedHere) ||
+    unfit.some(({ table }) => names.resolveTable(table) !== undefined);
+  return { parts, ownTables: isMigrated ? undefined : unfit.map(({ table }) => fold(table)) };
 }
 
 function fitsHistory(shape: TableShape, names: SchemaHistory): boolean {

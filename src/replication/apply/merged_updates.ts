@@ -1,7 +1,7 @@
 /**
  * Merges remote changes into rows whose pending updates change a UNIQUE value, for one apply transaction. Such an update
  * is published as a whole row, so this node logs a correction that repeats the values which that row overwrites.
- * See docs/internals/merge.md.
+ * A device does the same for the conversions of a migration that it holds back. See docs/internals/merge.md.
  */
 import { getOrCreate } from "../../core/maps.ts";
 import { findBoundColumns } from "../../sqlite/catalog/merge_rules.ts";
@@ -18,8 +18,15 @@ import type { ChangeOrigin } from "./precedence.ts";
 import type { ExaminedChange } from "./row_lookup.ts";
 import type { LocalTable, WriteTarget } from "./table_mapping.ts";
 
+/**
+ * Set on a device with a local schema. It is "holding" while its entries wait for the members to run its migration, and
+ * can still have corrections from that time afterwards.
+ */
+export type HeldState = "holding" | "released";
+
 /** The parts of the apply transaction that a merge uses. */
 interface MergeContext {
+  readonly heldState?: HeldState | undefined;
   readonly isMergeGateOpen: boolean;
   readonly conflictRecorder: ConflictRecorder;
   readonly updates: PendingUpdates;
@@ -83,7 +90,7 @@ export class MergedUpdates {
     for (const group of getOrCreate(boundColumns, local.table, () => findBoundColumns(local.table))) {
       const columns = group.filter(differs);
       if (columns.length === 0) continue;
-      let outcome = decideGroup(row.updates, group, columns, remote, mayBeOutdated);
+      let outcome = decideGroup(row.updates, group, columns, remote, mayBeOutdated, this.tx.heldState === "holding");
       if (local.log.maxColumns.includes(group[0]!)) {
         outcome = isAssigned(group[0]!) || local.log.sumColumns.includes(group[0]!) ? "lost" : "ignored";
       }
@@ -127,14 +134,16 @@ export class MergedUpdates {
     const isUnseen = source.kind === "snapshot" ? !source.isSeen : source.kind !== "own" && source.kind !== "parked";
     const setsValues = kind === "insert" || kind === "update" || kind === "patch";
     const hasUpdates = state.pending === "update" || state.pending === "patches";
-    if (!isUnseen || !setsValues || !hasUpdates || local.table.uniques.length === 0) return undefined;
+    const { heldState } = this.tx;
+    if (!isUnseen || !setsValues || !hasUpdates) return undefined;
+    if (local.table.uniques.length === 0 && heldState === undefined) return undefined;
     // The lease decides by its own rules.
     if (source.isHolder || source.priority !== undefined) return undefined;
     if (!this.tx.isMergeGateOpen) return undefined;
     const name = `${local.table.name}\n${local.writer.canonicalizeKey(key)}`;
     if (!this.rows.has(name)) {
       const updates = pending.readUpdates(key);
-      if (updates?.some(({ isWhole, isCorrection }) => isWhole || isCorrection)) {
+      if (updates?.some(({ isWhole, isCorrection }) => isWhole || isCorrection || heldState === "holding")) {
         this.rows.set(name, { local, key, updates, taken: new Map() });
       }
     }
@@ -165,6 +174,7 @@ export class MergedUpdates {
  * @param group columns that share constraints, and must therefore come from one node
  * @param columns those of them in which the remote row differs
  * @param mayBeOutdated true for a whole row or a correction, whose values the remote application may not have written
+ * @param isHolding true if the updates may be the conversions of a migration that the remote node has yet to run
  */
 function decideGroup(
   updates: readonly PendingUpdate[],
@@ -172,12 +182,19 @@ function decideGroup(
   columns: readonly number[],
   remote: Values,
   mayBeOutdated: boolean,
+  isHolding: boolean,
 ): Outcome {
-  const writes = updates.filter(({ changed }) => changed.some((column) => group.includes(column)));
+  const all = updates.filter(({ changed }) => changed.some((column) => group.includes(column)));
+  // A correction that follows the application's write has already replaced it.
+  const writes = all.at(-1)?.isCorrection ? all.slice(all.findLastIndex((one) => !one.isCorrection) + 1) : all;
   const [oldest] = writes;
   if (oldest === undefined) return "taken";
   const isOld = mayBeOutdated && columns.every((column) => isIdenticalValue(remote[column]!, oldest.before[column]!));
-  if (writes.some(({ isCorrection }) => !isCorrection)) return isOld ? "ignored" : "lost";
+  if (writes.some(({ isCorrection }) => !isCorrection)) {
+    if (isOld) return "ignored";
+    // The migration explains one change. A value with several also has an edit.
+    return isHolding && writes.length === 1 ? "taken in doubt" : "lost";
+  }
   // Once this node's whole row is in the stream, other nodes can repeat its outdated values.
   const hasLanded = !updates.some(({ isWhole, seq }) => isWhole && seq < oldest.seq);
   if (!mayBeOutdated) return "taken";

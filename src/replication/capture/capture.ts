@@ -76,6 +76,9 @@ interface LogSource {
   readonly log: ChangeLog;
 }
 
+/** A table's placement does not fit its constraints, or only this device has the table. */
+export type HoldCause = "placement" | "role";
+
 export type ScanResult = { readonly kind: "schema changed" } | { readonly kind: "scanned"; readonly changes: number };
 
 interface CaptureOptions {
@@ -110,7 +113,7 @@ export class Capture {
   private readonly restores: RestoreBarrierStore;
   readonly backlog = new PublishBacklog();
   private isHolding = false;
-  private heldTables: ReadonlySet<string> = new Set();
+  private readonly heldTables: Record<HoldCause, ReadonlySet<string>> = { placement: new Set(), role: new Set() };
   /** Set by a scan that has found BULK_ENTRIES in one log, or BULK_BYTES in all. */
   hasBulkChanges = false;
   private keepsBatchesOpen = false;
@@ -170,14 +173,14 @@ export class Capture {
    * Makes reading pass over the entries of these tables, which stay pending.
    * @returns true if a table is no longer held. Restart the publishers then, so that its entries are read.
    */
-  holdTables(tables: ReadonlySet<string>): boolean {
-    const hasReleased = !this.heldTables.isSubsetOf(tables);
-    this.heldTables = tables;
+  holdTables(cause: HoldCause, tables: ReadonlySet<string>): boolean {
+    const hasReleased = !this.heldTables[cause].isSubsetOf(tables);
+    this.heldTables[cause] = tables;
     return hasReleased;
   }
 
   isTableHeld(table: string): boolean {
-    return this.heldTables.has(table);
+    return this.heldTables.placement.has(table) || this.heldTables.role.has(table);
   }
 
   /** Forgets all positions, because another connection has rewritten the change logs. */

@@ -1,9 +1,8 @@
 /** Carries the indexes that only this node has across a migration, if it cannot publish them. */
 import { errorMessage } from "../../core/errors.ts";
-import { isRestrictedId } from "../../core/roles.ts";
 import { readLocalSchema } from "../../schema/admin.ts";
 import { type AgreedSchema, readAppliedSchema } from "../../schema/cluster_schema.ts";
-import { readMetadata } from "../../sqlite/catalog/internal_tables.ts";
+import { hasRestrictedId } from "../../sqlite/catalog/internal_tables.ts";
 import { tokenize } from "../../sqlite/catalog/sql_scanner.ts";
 import { runConfined } from "../../sqlite/catalog/statement_check.ts";
 import { objectKey, type SchemaObject } from "../../sqlite/ddl/schema_objects.ts";
@@ -42,7 +41,7 @@ export function withoutOwnIndexes(
 }
 
 function listOwnIndexes({ db, request }: JobContext, after: AgreedSchema): SchemaObject[] {
-  if (!request.readOnly && !isRestrictedId(readMetadata(db, "id") ?? "")) return [];
+  if (!request.readOnly && !hasRestrictedId(db)) return [];
   const base = readAppliedSchema(db);
   // `marmot schema --decide` discards the differences of all nodes.
   if ((after.decided ?? 0) > base.version) return [];

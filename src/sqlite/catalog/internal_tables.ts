@@ -1,5 +1,6 @@
 /** Defines the internal tables that Marmot keeps in the replicated database, other than the change logs. */
 import type { Database } from "../../core/database_interface.ts";
+import { isRestrictedId } from "../../core/roles.ts";
 import { fold, id } from "../driver/quote.ts";
 import { PREFIX } from "./introspect.ts";
 
@@ -134,6 +135,11 @@ export function writeMetadata(db: Database, name: string, value: string): void {
 /** Returns true if the database belongs to a node or did in the past. */
 export function hasInternalTables(db: Database): boolean {
   return hasObject(db, `${PREFIX}node`);
+}
+
+/** Returns true if the database belongs to a reader or a device. */
+export function hasRestrictedId(db: Database): boolean {
+  return isRestrictedId(readMetadata(db, "id") ?? "");
 }
 
 /** Databases used only by older versions lack some internal tables, such as the conflict log. */

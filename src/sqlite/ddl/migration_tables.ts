@@ -14,7 +14,7 @@ import { readKeylessMode } from "../catalog/keyless_tables.ts";
 import { fold, id } from "../driver/quote.ts";
 import { usesLegacyNames } from "../catalog/name_rules.ts";
 import { PREFIX } from "../catalog/introspect.ts";
-import { readUserVersion } from "./user_version.ts";
+import { readMigrationVersion } from "./ignored_version.ts";
 
 /** Matches migration lock tables. A lock that a framework holds on one node is meaningless on other nodes. */
 const LOCK_TABLE_PATTERN = /lock$/i;
@@ -79,7 +79,7 @@ export function hasMigrationTool(db: Database): boolean {
     const readColumns = () => db.prepare("SELECT name FROM pragma_table_info(?, 'main')").all(table).map(String);
     return names.some((name) => recordsMigrations(name, { columns: readColumns() }));
   };
-  return readUserVersion(db) !== 0 ||
+  return readMigrationVersion(db) !== 0 ||
     listStoredTables(db).some((table) => holdsMigrationHistory(db, table) || isPrefixedHistory(table));
 }
 

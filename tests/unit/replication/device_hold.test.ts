@@ -141,25 +141,87 @@ for (const isExpired of [false, true]) {
   });
 }
 
-test("with local schemas, a device's own table holds its writes until it is excluded", async () => {
-  await using scene = await setUp("local");
-  const { device, role } = scene;
-  device.write("CREATE TABLE cache(name TEXT PRIMARY KEY); CREATE INDEX own ON price(amount)");
-  await scene.expectHeld(/changes to table cache\./);
-  device.write("INSERT INTO sale(item) VALUES ('cake')");
-  await device.stop();
-  await device.start({ ...role, exclude: ["cache"] });
-  await scene.expectDelivered("SELECT item FROM sale", ["cake"]);
-});
+const CACHE = "CREATE TABLE cache(name TEXT PRIMARY KEY)";
+const PRICES = "SELECT * FROM price ORDER BY 1";
 
-test("a device's own table does not keep its other rows from the server's next conversion", async () => {
-  await using scene = await setUp("images");
-  const { cluster, server, device } = scene;
-  device.write("CREATE TABLE cache(name TEXT PRIMARY KEY); INSERT INTO price VALUES ('bun', 7)");
-  await cluster.waitFor(() => server.read("SELECT * FROM price ORDER BY 1"), ["bun 7", "tea 2"]);
-  server.write(migration(2, TO_CENTS));
-  await cluster.expectRows("SELECT * FROM price ORDER BY 1", ["bun 700", "tea 200"]);
-});
+for (const setting of ["images", "local", "auto"] as const) {
+  const schema = setting === "auto" ? SCHEMA : undefined;
+
+  test(`a device's own table holds only its own rows, until it is excluded, with the setting ${setting}`, async () => {
+    await using scene = await setUp(setting, schema);
+    const { cluster, server, device, role } = scene;
+    device.write(`${CACHE}; CREATE INDEX own ON price(amount); INSERT INTO cache VALUES ('kept')`);
+    await scene.expectHeld(/lacks table cache\./);
+    device.write("INSERT INTO price VALUES ('bun', 7)");
+    await cluster.waitFor(() => server.read(PRICES), ["bun 7", "tea 2"]);
+    server.write(setting === "auto" ? TO_CENTS : migration(2, TO_CENTS));
+    await cluster.expectRows(PRICES, ["bun 700", "tea 200"]);
+    assert.equal(hasSetAside(server), false);
+    await device.stop();
+    await device.start({ ...role, exclude: ["cache"] });
+    await scene.expectDelivered(PRICES, ["bun 700", "tea 200"]);
+    assert.deepEqual(device.read("SELECT * FROM cache"), ["kept"]);
+  });
+
+  for (const isExpired of [false, true]) {
+    const when = `${isExpired ? "after a resync, " : ""}with the setting ${setting}`;
+    test(`the rows of a device's new table arrive once the server has it, ${when}`, async () => {
+      await using scene = await setUp(setting, schema);
+      const { cluster, server, device, role } = scene;
+      device.write(`${CACHE}; INSERT INTO cache VALUES ('kept')`);
+      await scene.expectHeld(/lacks table cache\./);
+      await device.stop();
+      await server.publish(setting === "images" ? migration(2, TO_CENTS) : TO_CENTS);
+      await server.publish("INSERT INTO sale(item) VALUES ('jam')");
+      if (isExpired) cluster.expireHistory();
+      await device.start(role);
+      // With local schemas, a resync needs the same tables on both nodes.
+      if (setting === "images") await cluster.waitFor(() => device.read("SELECT item FROM sale"), ["jam"]);
+      server.write(CACHE);
+      await cluster.waitFor(() => server.read("SELECT * FROM cache"), ["kept"]);
+      await scene.expectDelivered("SELECT * FROM price UNION ALL SELECT item, 0 FROM sale", ["tea 200", "jam 0"]);
+      assert.equal(hasSetAside(server), false);
+    });
+  }
+
+  test(`a first user_version that comes without a write holds nothing, with the setting ${setting}`, async () => {
+    await using scene = await setUp(setting, schema);
+    const { cluster, server, device, role } = scene;
+    await device.node!.settled(AbortSignal.timeout(30_000));
+    device.write("PRAGMA user_version = 3");
+    await cluster.waitFor(() => device.read("SELECT value FROM __marmot__node WHERE name = 'ignored user_version'"), [
+      "3",
+    ]);
+    await device.stop();
+    device.write("INSERT INTO price VALUES ('bun', 7); UPDATE price SET amount = 6 WHERE item = 'tea'");
+    await device.start(role);
+    await scene.expectDelivered(PRICES, ["bun 7", "tea 6"]);
+    server.write(setting === "auto" ? TO_CENTS : migration(2, TO_CENTS));
+    await scene.expectDelivered(PRICES, ["bun 700", "tea 600"]);
+    server.write("PRAGMA user_version = 3");
+    device.write("INSERT INTO price VALUES ('jam', 100)");
+    await scene.expectDelivered(PRICES, ["bun 700", "jam 100", "tea 600"]);
+  });
+}
+
+for (const isStopped of [false, true]) {
+  const when = isStopped ? "it was stopped" : "it runs";
+  test(`with local schemas, a held conversion yields to an edit that the server makes while ${when}`, async () => {
+    await using scene = await setUp("local");
+    const { cluster, server, device, role } = scene;
+    await server.publish("INSERT INTO price VALUES ('bun', 4), ('jam', 3)");
+    await cluster.expectRows(PRICES, ["bun 4", "jam 3", "tea 2"]);
+    const upgrade = migration(2, ADD_TIP, TO_CENTS);
+    device.write(`${upgrade}; UPDATE price SET amount = 250 WHERE item = 'tea'`);
+    await scene.expectHeld(/the migration history/);
+    if (isStopped) await device.stop();
+    await server.publish("UPDATE price SET amount = 5 WHERE item = 'bun'");
+    if (isStopped) await device.start(role);
+    await cluster.waitFor(() => device.read(PRICES), ["bun 5", "jam 300", "tea 250"]);
+    server.write(upgrade);
+    await scene.expectDelivered(PRICES, ["bun 500", "jam 300", "tea 250"]);
+  });
+}
 
 test("with local schemas, a device waits for every full member, and publishes if it is behind them", async () => {
   await using scene = await setUp("local", `${SCHEMA}; ${HISTORY}; INSERT INTO schema_migrations VALUES ('1')`, 2);
