@@ -17,6 +17,14 @@ import { loadBackup } from "./parts.ts";
 
 /** The permission bits that let the group or other users read a file. */
 const READABLE_BY_OTHERS = 0o044;
+const SECRET_FILE_OPTIONS = [
+  "natsPasswordFile",
+  "natsTokenFile",
+  "peerSecretFile",
+  "storeSecretFile",
+  "storePassphraseFile",
+  "httpTokenFile",
+] as const;
 
 /** The environment variables and working directory against which the configuration is resolved. */
 export interface ProcessEnvironment {
@@ -164,8 +172,7 @@ async function collectSecurityWarnings(effective: EffectiveConfig, directory: st
     warnings.add("Rows and the password are sent to the store unencrypted. Use webdavs:// if the server supports TLS.");
   }
   const files = origins.filter((origin): origin is Origin & { kind: "file" } => origin.kind === "file");
-  const { natsPasswordFile, natsTokenFile, storeSecretFile, storePassphraseFile, httpTokenFile } = effective.config;
-  const secretFiles = [natsPasswordFile, natsTokenFile, storeSecretFile, storePassphraseFile, httpTokenFile];
+  const secretFiles = SECRET_FILE_OPTIONS.map((key) => effective.config[key]);
   for (const path of [...files.map((origin) => origin.path), ...secretFiles]) {
     if (path === undefined || !await isReadableByOthers(resolve(directory, path))) continue;
     warnings.add(`The file ${path} contains a secret and is readable by other users. Restrict it with chmod 600.`);

@@ -1,10 +1,26 @@
 /** Defines the embedded broker's options, which are part of the option table in options.ts. */
-import { boolean, choice, duration, hostPort, matching, option, string, urls } from "./option_types.ts";
+import { boolean, checkedStrings, choice, duration, hostPort, matching, option, string, urls } from "./option_types.ts";
+import { parseHostPort } from "./value_parsers.ts";
 
 const DEFAULT_CLUSTER_NAME = "marmot";
 export const EMBEDDED = "Embedded broker (used unless nats_url is set)";
 
+const isHost = (text: string) => (parseHostPort(text) ?? parseHostPort(`${text}:1`)) !== undefined;
+
 export const embeddedBrokerOptions = {
+  peers: option(checkedStrings("HOST", isHost, "a host with an optional port, such as node-a or 10.0.0.1:4223"), {
+    group: EMBEDDED,
+    help: "gateways of the nodes that form the cluster, the same on every node; a new node joins their cluster, or " +
+      "creates it once all have answered that they have none",
+    example: ["node-a", "node-b", "node-c"],
+    commas: true,
+  }),
+  peerSecretFile: option(string("FILE"), {
+    group: EMBEDDED,
+    help: "file that contains the secret for peers, of at least 32 random characters; it admits full members",
+    example: "peer.secret",
+    path: true,
+  }),
   natsServer: option(string("PATH"), {
     group: EMBEDDED,
     help: "path of the nats-server executable",
@@ -51,7 +67,7 @@ export const embeddedBrokerOptions = {
   }),
   brokerAddr: option(hostPort(), {
     group: EMBEDDED,
-    help: "address of the TLS gateway for invited nodes and their brokers; opened by the first invitation",
+    help: "address of the TLS gateway for invited nodes and their brokers; opened by peers or the first invitation",
     unset: "0.0.0.0:4223",
     example: "10.0.0.1:4223",
   }),

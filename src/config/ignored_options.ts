@@ -16,7 +16,7 @@ const RULES: readonly Rule[] = [
     reason: "--nats-url selects the broker. Remove that option to use the invitation",
   },
   {
-    keys: ["broker", "brokerAddr", "advertiseAddr", "natsServer"],
+    keys: ["broker", "brokerAddr", "advertiseAddr", "natsServer", "peers", "peerSecretFile"],
     applies: ({ natsUrl }) => natsUrl.length > 0,
     reason: "no embedded broker runs when --nats-url is set",
   },

@@ -26,6 +26,8 @@ const DEPENDENCIES = [
   ["natsCert", "natsKey"],
   ["natsKey", "natsCert"],
   ["clusterPeers", "clusterAddr"],
+  ["peers", "peerSecretFile"],
+  ["peerSecretFile", "peers"],
   ["tlsCert", "tlsKey"],
   ["tlsKey", "tlsCa"],
   ["tlsCa", "tlsCert"],
@@ -62,7 +64,7 @@ export function findConflicts(effective: EffectiveConfig): string[] {
   const { config } = effective;
   const isSet = (key: OptionKey) => isOptionSet(effective, key);
   const name = (key: OptionKey) => nameAsGiven(effective, key);
-  const found = [...findAuthConflicts(effective), ...findProxyConflicts(effective)];
+  const found = [...findAuthConflicts(effective), ...findProxyConflicts(effective), ...findPeerConflicts(effective)];
   if (config.store !== undefined && hasStorePassword(config.store)) {
     found.push(
       `Cannot use ${name("store")} with a password in the URL: it would be printed. Use --store-secret-file. ` +
@@ -127,6 +129,17 @@ function hasStorePassword(address: string): boolean {
 export function isOptionSet({ config, origins }: EffectiveConfig, key: OptionKey): boolean {
   const defaultValue = OPTIONS.find((option) => option.key === key)?.default;
   return origins.has(key) && JSON.stringify(config[key]) !== JSON.stringify(defaultValue);
+}
+
+/** Any of the listed nodes may have to join, so none can have the options of a standalone broker. */
+function findPeerConflicts(effective: EffectiveConfig): string[] {
+  if (!isOptionSet(effective, "peers")) return [];
+  const name = (key: OptionKey) => nameAsGiven(effective, key);
+  return findEmbeddedOnlyOptions(effective).map((key) =>
+    `Cannot use ${name(key)} with ${
+      name("peers")
+    }: the listed nodes set up their brokers themselves. Remove one of them.`
+  );
 }
 
 function findProxyConflicts(effective: EffectiveConfig): string[] {

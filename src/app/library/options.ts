@@ -12,6 +12,13 @@ export interface ClusterOptions {
    * contains it.
    */
   readonly join?: string;
+  /**
+   * The HOST or HOST:PORT of each node that forms the cluster, including this one. The nodes may start in any order, and
+   * `startNode` waits until this one has joined the cluster or created it. Requires `peerSecretFile`.
+   */
+  readonly peers?: string | readonly string[];
+  /** The path of a file with the secret that admits the nodes of `peers`. It needs at least 32 random characters. */
+  readonly peerSecretFile?: string;
   /** The URLs of external NATS servers to use instead of the embedded broker. */
   readonly natsUrl?: string | readonly string[];
   /** The user name for the NATS server. */

@@ -19,6 +19,8 @@ export interface JoinRequest {
   readonly revocations?: true;
   /** The requester's gateway addresses, with its own key and proof. See address_exchange.ts. */
   readonly announcement?: unknown;
+  /** Asks whether the node has a cluster. See peer_secret.ts. */
+  readonly peer?: unknown;
 }
 
 /** A gateway's response: the flags for an admitted node, or a rejection, which also carries query results. */
@@ -40,4 +42,6 @@ export type JoinResponse =
     readonly part?: unknown;
     /** The addresses of this gateway and the other brokers' gateways, if an announcement was accepted. */
     readonly gateways?: unknown;
+    /** The answer to `peer`, if the node has the same secret. */
+    readonly peer?: unknown;
   };

@@ -28,6 +28,8 @@ export interface GatewaySession {
   readonly key: string;
   readonly name: string;
   readonly isSeed: boolean;
+  /** Present if the node has a secret for --peers. */
+  readonly admitsPeers?: true | undefined;
 }
 
 export class RevocationSync {
@@ -91,7 +93,7 @@ export class RevocationSync {
     this.#unsubscribe?.();
   }
 
-  async #sync({ registry, key, name, isSeed }: GatewaySession): Promise<void> {
+  async #sync({ registry, key, name, isSeed, admitsPeers }: GatewaySession): Promise<void> {
     const store = this.#store;
     const admitted = store.admittedKeys();
     // A gateway that has no broker and has invited nobody grants no access.
@@ -108,7 +110,7 @@ export class RevocationSync {
     await this.reloadBroker();
     this.#hasSynced = true;
     const invitations = store.activeInvitations(Date.now());
-    await publishReport(registry, key, { name, isSeed, admitted, applied, invitations }, access);
+    await publishReport(registry, key, { name, isSeed, admitted, applied, invitations, admitsPeers }, access);
   }
 
   #fail(error: unknown): void {

@@ -3,6 +3,7 @@ import { requireBothOperands } from "../../app/resolve_config.ts";
 import {
   type Access,
   listOpenInvitations,
+  mayHavePeerSecret,
   publishRevocation,
   readAccess,
 } from "../../broker/gateway/access_registry.ts";
@@ -37,6 +38,8 @@ const REPLACE_SECRET = "Run `marmot cluster shrink`, forget the node, then run `
 const UNKNOWN_CHANGES = "Warning: the node is offline, so it is unknown how many unsent changes it has. Keep its " +
   "disk until you have checked `marmot status` there. If it joins again, it publishes them.";
 const SEE_MANUAL = 'See "Revoking access" in docs/operate/security.md';
+const PEER_SECRET_REMAINS = "Warning: if the machine has the secret of --peers, it can join again. " +
+  "To prevent that, replace the secret on the other nodes.";
 
 /**
  * Forgets a node.
@@ -68,6 +71,7 @@ export async function forget(context: CommandContext, name: string, force: boole
     // A node that has replaced its database runs the same broker under a new ID.
     const host = listed === undefined || await isCandidateReachable(listed) ? undefined : listed;
     if (listed !== host && node.key !== undefined) reject("its gateway still responds. Stop its broker's node first");
+    const mayRejoin = mayHavePeerSecret(await readAccess(registry), node.key);
     if (host !== undefined) await requestReplacement(registry, host.key);
     // The first node has no invitation, and its key is valid while it is in the plan.
     if (host !== undefined && node.key === undefined) await publishDeparture(registry, host.key);
@@ -87,6 +91,7 @@ export async function forget(context: CommandContext, name: string, force: boole
         `Warning: the machine is NOT locked out, because it still has the brokers' shared secret. ${SEE_MANUAL}.`,
       );
     }
+    if (mayRejoin) lines.push(PEER_SECRET_REMAINS);
     for (
       const member of [...members, ...[node, ...listOtherEntries(node, nodes)].map((entry) => ({ registry, entry }))]
     ) {
@@ -101,7 +106,7 @@ export async function forget(context: CommandContext, name: string, force: boole
     if (nodes.some(({ backup }) => backup) && nodes.every(({ id, backup }) => id === node.id || !backup)) {
       lines.push("Warning: the backup has ended, because no other node has --store. Restart one with that option.");
     }
-    const lockedOut = node.key !== undefined && !knowsSecret;
+    const lockedOut = node.key !== undefined && !knowsSecret && !mayRejoin;
     const lostChanges = node.state === "runs" || node.pending > 0 ? node.pending : null;
     return { text: joinLines(lines), json: { id: node.id, name: node.name, lockedOut, lostChanges, notes: lines } };
   });

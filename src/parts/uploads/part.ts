@@ -47,7 +47,8 @@ export function createFilesDatabase(
   const { dbPath: mainPath, folder } = resolveDatabasePaths(main);
   const reserved = [mainPath, ...others.map(({ dbPath }) => dbPath), ...findLocalStore(config)];
   // Only a joining node is expected to lack a directory.
-  const missing = config.join === undefined ? config.files.filter((directory) => !existsSync(directory)) : [];
+  const mayJoin = config.join !== undefined || config.peers.length > 0;
+  const missing = mayJoin ? [] : config.files.filter((directory) => !existsSync(directory));
   const directories = new Directories(config.files, reserved);
   for (const directory of missing) {
     runtime.log.warn("created a missing directory of --files; check that the application uses it", { directory });

@@ -31,7 +31,12 @@ export async function joinNode(cluster: Cluster, name: string, host: TestNode = 
 /** Waits until the seed has formed a cluster of three brokers, each of which has every stream. */
 export async function waitUntilFormed({ a, nodes }: Cluster): Promise<void> {
   await waitForLog(a, /broker cluster formed/);
-  const listNodes = async () => (await runProgram([...marmotCommand(), "nodes", nodes.at(-1)!.path])).stdout;
+  await waitForReplicas(nodes.at(-1)!.path, nodes);
+}
+
+/** Waits until the node of this database lists three brokers that have every stream. */
+export async function waitForReplicas(path: string, nodes: readonly TestNode[] = []): Promise<void> {
+  const listNodes = async () => (await runProgram([...marmotCommand(), "nodes", path])).stdout;
   const isReplicated = async () => (await listNodes()).match(COMPLETE_BROKER)?.length === 3;
   await waitUntil("three brokers have complete replicas", isReplicated, { nodes });
 }
