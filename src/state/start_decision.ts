@@ -27,6 +27,10 @@ export interface SetupFacts {
   readonly hasNewInvitation: boolean;
   /** The node runs a broker of a cluster other than the invitation's. It is unknown if that cluster is unreachable. */
   readonly runsOtherBroker: boolean | "unknown";
+  /** The invitation leads to a running cluster other than that of the node's broker. */
+  readonly invitesElsewhere: boolean;
+  /** The node joined by invitation, and has since become the first node through a shrink or a takeover. */
+  readonly wasInvited: boolean;
   /** The node ran the only broker, and another node has taken over from it. */
   readonly wasTakenOver: boolean;
   readonly isInvited: boolean;
@@ -140,7 +144,10 @@ export function decideStart(facts: StartFacts): StartDecision {
 function decideInvitation(facts: StartFacts): StartDecision {
   if (facts.file !== "missing" && facts.isInUse) return "reject: in use";
   if (facts.wasTakenOver) return "rejoin successor";
-  if (facts.file === "present" && facts.hasBrokerDirectory && facts.tables !== "none") return "reject: runs own broker";
+  if (facts.file === "present" && facts.hasBrokerDirectory && facts.tables !== "none") {
+    // A former member keeps its command, in which the invitation may be renewed for the other nodes.
+    return facts.wasInvited && !facts.invitesElsewhere ? "ignore invitation" : "reject: runs own broker";
+  }
   if (facts.runsOtherBroker === false) return "redeem invitation";
   // After a full stop, the invitation's brokers may be waiting for this one.
   if (facts.runsOtherBroker === "unknown" && facts.tables === "own") return "ignore invitation";

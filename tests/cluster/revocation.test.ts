@@ -31,7 +31,7 @@ function accepts(host: TestNode, node: TestNode): boolean {
   );
 }
 
-test("lists and revokes an invitation that another node issued", async (cluster) => {
+test("lists and revokes an invitation that another node issued, with which a member still starts", async (cluster) => {
   const b = await joinNode(cluster, "b");
   await waitForLog(b, / connected broker=/);
   const invitation = await marmot(cluster.a.path, ["invite", "--uses", "5"]);
@@ -43,6 +43,13 @@ test("lists and revokes an invitation that another node issued", async (cluster)
   assert.equal(await list(), "No active invitations found.\n");
   const join = await marmot(cluster.folder.file("new.db"), ["--join", invitation.stdout.trim()], EXIT.refused);
   assert.match(join.stderr, /invitation was revoked/);
+
+  await b.stop();
+  await b.start("--join", invitation.stdout.trim());
+  await waitForLog(b, /continuing with the existing membership.*invitation was revoked/);
+  await b.app.run("INSERT INTO note VALUES ('still a member', '')");
+  await cluster.converged();
+  assert.equal(await cluster.a.app.value("SELECT id FROM note"), "still a member");
 });
 
 test("forgets a node while its inviter is offline, and a broker node after a shrink", async (cluster) => {

@@ -46,6 +46,7 @@ const RENAMED: Known = {
   startOver: false,
 };
 const INVITED: Known = { hasNewInvitation: true, isInUse: false, hasBrokerDirectory: false, wasTakenOver: false };
+const FIRST: Known = { ...INVITED, hasBrokerDirectory: true, file: "present", tables: "own" };
 
 const SITUATIONS: [StartDecision, Known][] = [
   ["continue", { ...JOINED, file: "present", tables: "own" }],
@@ -54,7 +55,9 @@ const SITUATIONS: [StartDecision, Known][] = [
   ["change cluster", { ...INVITED, runsOtherBroker: true, file: "missing" }],
   ["rejoin successor", { hasNewInvitation: true, isInUse: false, wasTakenOver: true }],
   ["reject: runs other broker", { ...INVITED, runsOtherBroker: true, file: "present" }],
-  ["reject: runs own broker", { ...INVITED, hasBrokerDirectory: true, file: "present", tables: "own" }],
+  ["reject: runs own broker", { ...FIRST, wasInvited: false }],
+  ["reject: runs own broker", { ...FIRST, wasInvited: true, invitesElsewhere: true }],
+  ["ignore invitation", { ...FIRST, wasInvited: true, invitesElsewhere: false }],
   ["reject: in use", { ...INVITED, isInUse: true, file: "present" }],
   ["download", { ...MISSING, isInvited: true }],
   ["download", { ...MISSING, isInvited: true, file: "empty" }],
