@@ -13,7 +13,7 @@ import type { Runtime } from "../core/runtime_interface.ts";
 import type { Store } from "../core/store_interface.ts";
 import { runTask } from "../core/task_runner.ts";
 import { alignDelay } from "../core/ticks.ts";
-import { raceStaggered } from "../nats/staggered_connect.ts";
+import { raceStaggered } from "../runtime/staggered_connect.ts";
 import type { Obstacle } from "../replication/lease/obstacle.ts";
 import { lasting, temporary } from "../replication/lease/obstacles.ts";
 import { resolveDatabasePaths } from "../state/database_paths.ts";

@@ -4,12 +4,11 @@
  * responds or disconnects.
  */
 import { verify, X509Certificate } from "node:crypto";
-import { lookup } from "node:dns";
 import { existsSync, readdirSync } from "node:fs";
 import process from "node:process";
 import { Duplex } from "node:stream";
 import { setTimeout as sleep } from "node:timers/promises";
-import { promisify } from "node:util";
+import { resolveHost } from "./host_addresses.ts";
 import type { NativeConnection, NativeStream, PlainExchange, TlsAdapter } from "./tls_interface.ts";
 
 /** The part of `Deno.TlsConn` that the adapter uses. */
@@ -79,10 +78,8 @@ export function createDenoTls(): TlsAdapter {
 
 /** Tries every address of the host, whereas `Deno.connect` tries only the first. */
 async function dialAny(host: string, port: number, signal?: AbortSignal) {
-  // On Deno 2.6, the lookup of node:dns/promises prints a deprecation warning about punycode.
-  const addresses = await promisify(lookup)(host, { all: true });
   let failure: unknown;
-  for (const { address } of addresses) {
+  for (const address of await resolveHost(host, signal)) {
     signal?.throwIfAborted();
     try {
       return await Deno.connect({ hostname: address, port, signal });

@@ -10,6 +10,7 @@ import {
 import { connect as connectTls, createServer, rootCertificates } from "node:tls";
 import { errorMessage } from "../core/errors.ts";
 import { createDenoTls } from "./deno_tls.ts";
+import { withEveryAddress } from "./host_addresses.ts";
 import type { TlsAdapter, TlsConnectOptions } from "./tls_interface.ts";
 
 let isNodeTlsComplete: boolean | undefined;
@@ -23,6 +24,11 @@ function canUseNodeTls(): boolean {
 }
 
 export function createTlsAdapter(): TlsAdapter {
+  const adapter = selectAdapter();
+  return { ...adapter, connect: withEveryAddress(adapter.connect) };
+}
+
+function selectAdapter(): TlsAdapter {
   const node = createNodeTls(createNodeConnect());
   if (canUseNodeTls()) return node;
   const native = createDenoTls();

@@ -7,7 +7,7 @@ import * as v from "valibot";
 import { Notifier, runTask } from "../../core/task_runner.ts";
 import type { Log } from "../../core/runtime_interface.ts";
 import { systemRuntime } from "../../runtime/system_runtime.ts";
-import { raceStaggered } from "../../nats/staggered_connect.ts";
+import { raceStaggered } from "../../runtime/staggered_connect.ts";
 import { excludeRevokedKeys, readMemberKeys } from "../server/authorized_keys.ts";
 import { ClusterPlanStore } from "../server/cluster_topology.ts";
 import { AddressBook, type GatewayEntry, gatewayEntrySchema } from "./address_book.ts";
