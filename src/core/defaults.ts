@@ -24,6 +24,8 @@ export const MAX_ID_BLOCK = 65_536;
 
 /** How long a stopping node waits for its backup. The stop timeouts in packaging/ allow for it. */
 export const BACKUP_STOP_TIMEOUT_MS = 30_000;
+/** How long a stopping node waits to publish. Requests and the backup can take the rest of the stop timeouts. */
+export const PUBLISH_STOP_TIMEOUT_MS = 15_000;
 /** How long an ephemeral node tries to leave its cluster. The stop timeouts allow for it in addition to the backup. */
 export const DEPARTURE_TIMEOUT_MS = 41_000;
 

@@ -9,11 +9,15 @@ import { deadline } from "../core/async.ts";
 import type { Database } from "../core/database_interface.ts";
 import { DEFAULT_CONFLICT_BYTES, DEFAULT_CONFLICT_LIMIT } from "../core/defaults.ts";
 import { errorMessage } from "../core/errors.ts";
+import { sum } from "../core/numbers.ts";
+import { findHeldChanges } from "../core/problems.ts";
 import { pollUntil } from "../core/retry.ts";
 import { DDL_BATCH_STATEMENTS } from "../replication/engine.ts";
 import type { ReplicationOptions } from "../replication/options.ts";
 import { Replication } from "../replication/replication.ts";
 import { hasInternalTables, readMetadata, writeMetadata } from "../sqlite/catalog/internal_tables.ts";
+import { countPending } from "../sqlite/changelog/change_log.ts";
+import { includeDebts } from "../sqlite/changelog/sum_debts.ts";
 import { BATCH_PAUSE_MS, retryDatabase } from "../sqlite/driver/retry.ts";
 import { readConflictLimits, writeConflictLimits } from "../sqlite/metadata/conflict_limits.ts";
 import { closeForReaders, configureJournal } from "../state/data_directory.ts";
@@ -25,7 +29,7 @@ import type { MergePolicy } from "../sqlite/metadata/merge_policy.ts";
 import { setResyncing } from "../state/resync_marker.ts";
 import { isResyncInProgress } from "../sqlite/metadata/resync_state.ts";
 
-/** Maximum wait for the broker's acknowledgements during shutdown, which must complete within two seconds. */
+/** Maximum wait for the broker's acknowledgements. Without a grace period, a shutdown must complete within two seconds. */
 const DRAIN_TIMEOUT_MS = 800;
 
 export interface DatabaseSessionContext extends
@@ -168,18 +172,55 @@ export class DatabaseSession {
     }
   }
 
-  /** Waits briefly for pending changes to be published. */
+  /** Waits for pending changes to be published, and warns of those that remain. */
   async drain(): Promise<void> {
-    const { clock, log } = this.context.settings.runtime;
-    const limit = deadline((stop) => clock.sleep(DRAIN_TIMEOUT_MS, stop));
+    const { log } = this.context.settings.runtime;
+    let reason = await this.drainBriefly();
+    if (reason === undefined) return;
+    let changes = this.countChanges();
+    const graceEnd = changes > 0 && this.mayPublishSoon() ? this.context.settings.useGracePeriod?.() : undefined;
+    if (graceEnd !== undefined) {
+      // The process may be killed before the period ends, so this has the number too.
+      log.warn("waiting to publish pending changes; another signal ends the wait", { changes, reason });
+      reason = await this.replication.waitUntilAcknowledged(graceEnd).then(() => this.drainBriefly(), errorMessage);
+      if (reason === undefined) return log.info("published the pending changes");
+      changes = this.countChanges(changes);
+    }
+    if (changes === 0) return;
+    log.warn("stopping with pending changes; they will be published at the next start, so keep this disk", {
+      changes,
+      reason,
+    });
+  }
+
+  /** Returns the reason if changes may still be pending. */
+  private async drainBriefly(): Promise<string | undefined> {
+    const limit = deadline((stop) => this.context.settings.runtime.clock.sleep(DRAIN_TIMEOUT_MS, stop));
+    const { isConnected } = this.replication.link;
     try {
       await this.replication.drain(limit.signal);
+      return isConnected ? undefined : "the broker is unreachable";
     } catch (error) {
-      log.info("stopping with pending changes; they will be published at the next start", {
-        reason: errorMessage(error),
-      });
+      return errorMessage(error);
     } finally {
       limit.stop();
+    }
+  }
+
+  /** It is normal for a device to be offline, and held changes need an operator. */
+  private mayPublishSoon(): boolean {
+    const { settings, problems } = this.context;
+    const isOfflineDevice = settings.deviceRetentionMs !== undefined && !this.replication.link.isConnected;
+    return !isOfflineDevice && findHeldChanges(problems.active) === undefined;
+  }
+
+  /** @param lastKnown the result if the database is locked or has been replaced, which must not delay the stop */
+  private countChanges(lastKnown = 0): number {
+    try {
+      return sum(includeDebts(this.db, countPending(this.db)).map(({ entries }) => entries));
+    } catch (error) {
+      this.context.settings.runtime.log.info("cannot count the pending changes", { reason: errorMessage(error) });
+      return lastKnown;
     }
   }
 

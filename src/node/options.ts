@@ -120,5 +120,11 @@ export interface NodeOptions extends Partial<ReplicationSettings> {
   readonly signal?: AbortSignal;
 }
 
+/** What only the command line provides, because it receives the signals. */
+export interface StopOptions {
+  /** Called by a stop with pending changes, which waits for the broker until the returned signal is aborted, if any. */
+  readonly useGracePeriod?: () => AbortSignal | undefined;
+}
+
 /** Node options with the defaults applied. */
-export type Settings = NodeOptions & Required<Pick<NodeOptions, keyof typeof DEFAULTS>>;
+export type Settings = NodeOptions & StopOptions & Required<Pick<NodeOptions, keyof typeof DEFAULTS>>;

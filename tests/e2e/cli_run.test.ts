@@ -7,6 +7,7 @@ import { DatabaseSync } from "node:sqlite";
 import { test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import { EXIT } from "../../src/core/errors.ts";
+import { readStatus } from "../../src/state/status.ts";
 import { quoteShellWord } from "../../src/core/format.ts";
 import { freePort, type NatsServer, natsServerFlags, startNatsServer } from "../harness/servers/nats.ts";
 import { type Program, runProgram, startProgram } from "../harness/runner/process.ts";
@@ -65,11 +66,12 @@ for (const signal of ["SIGTERM", "SIGINT"] as const) {
 
 /** Starts a node that will be slow to stop, because it has a pending change and its broker is unresponsive. */
 async function startSlowToStop(folder: TempFolder, server: NatsServer): Promise<Program> {
-  const marmot = await start("--db-path", folder.file("my.db"), "--create", "--nats-url", server.url);
+  const db = new DatabaseSync(folder.file("my.db"), { timeout: 5_000 });
+  db.exec("CREATE TABLE IF NOT EXISTS t(id INTEGER PRIMARY KEY)");
+  const marmot = await start("--db-path", folder.file("my.db"), "--nats-url", server.url);
   await marmot.waitFor("connected");
   server.freeze();
-  const db = new DatabaseSync(folder.file("my.db"), { timeout: 5_000 });
-  db.exec("CREATE TABLE t(id INTEGER PRIMARY KEY); INSERT INTO t VALUES (1)");
+  db.exec("INSERT INTO t DEFAULT VALUES");
   db.close();
   return marmot;
 }
@@ -84,19 +86,37 @@ soakOnly(test)("treats two simultaneous signals as one, as when a process group 
   marmot.signal("SIGINT");
   marmot.signal("SIGCONT");
   assert.deepEqual(await marmot.exited, { code: EXIT.ok, signal: null }, marmot.output);
-  assert.match(marmot.output, /pending changes; they will be published at the next start/);
+  assert.match(marmot.output, /WARN.*published at the next start.* changes=1 .*not finished after 15 s/);
 });
 
-test("a second signal forces an exit during a slow shutdown", async () => {
+test("a stop waits for the broker to publish pending changes, unless another signal ends the wait", async () => {
+  await using folder = await tempFolder();
+  await using server = await startNatsServer();
+  await using impatient = await startSlowToStop(folder, server);
+  assert.deepEqual(await impatient.stop(), { code: EXIT.ok, signal: null }, impatient.output);
+  assert.match(impatient.output, /WARN.*stopping with pending changes.* changes=1 .*another signal/);
+
+  server.thaw();
+  await using patient = await startSlowToStop(folder, server);
+  patient.signal("SIGTERM");
+  await patient.waitFor(/WARN.*waiting to publish pending changes.* changes=[12] /);
+  server.thaw();
+  assert.deepEqual(await patient.exited, { code: EXIT.ok, signal: null }, patient.output);
+  assert.match(patient.output, /published the pending changes/);
+  assert.deepEqual((await readStatus(folder.file("my.db"))).pending, []);
+});
+
+test("a further signal forces an exit during a slow shutdown", async () => {
   await using folder = await tempFolder();
   await using server = await startNatsServer();
   await using marmot = await startSlowToStop(folder, server);
   marmot.signal("SIGTERM");
-  await marmot.waitFor("stopping signal=SIGTERM");
-  // Freezing the process prevents the shutdown from finishing before the second signal.
+  await marmot.waitFor("waiting to publish");
+  // Freezing the process prevents the shutdown from finishing between the signals, the first of which ends the wait.
   marmot.freeze();
   await sleep(SIGNAL_GAP_MS);
   marmot.signal("SIGTERM");
+  marmot.signal("SIGINT");
   marmot.signal("SIGCONT");
   assert.deepEqual(await marmot.exited, { code: EXIT.failure, signal: null }, marmot.output);
   assert.match(marmot.output, /second signal/);

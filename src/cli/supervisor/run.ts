@@ -20,6 +20,7 @@ import { logFrequentConnections } from "../../doctor/connection_check.ts";
 import { resolveHttpOptions } from "../../app/resolve_config.ts";
 import type { ChannelServer } from "../../channel/server.ts";
 import { runWhileHeld } from "./lock.ts";
+import type { GracePeriod } from "./grace_period.ts";
 import { openChannel } from "./channel.ts";
 import { checkRelease, reloadError, Restarter } from "./restarter.ts";
 import { isLocked, type LocalNode, type Replicator, Standby, startOrStandBy } from "./standby.ts";
@@ -50,6 +51,7 @@ interface RunOptions
   readonly dbPath: string;
   readonly log: Log;
   readonly stop: AbortSignal;
+  readonly grace: GracePeriod;
   /** The application to run as a child process. Without `restart`, the node stops when it exits. */
   readonly application: Application | undefined;
   readonly restart: boolean;
@@ -194,6 +196,11 @@ async function stopServing({ proxy, channel }: Services, isExclusive: boolean, d
   await proxy?.drain(drainMs);
 }
 
+/** A successor on the same volume publishes the changes, and an ephemeral node waits for them as it leaves. */
+function startGracePeriod({ channel }: Services, { grace, given }: RunOptions): void {
+  if (!channel?.hasSuccessor && !given.config.ephemeral) grace.start();
+}
+
 /** During a rolling deploy, the next process has requests running under this node's lease. They finish first. */
 function closeChannelOnStop(
   { node, host }: StartedNode,
@@ -300,6 +307,7 @@ async function runUntilStopped(
   service.stopping();
   if (failure !== undefined) log.error(failure.message);
   await stopServing(services, false, options.drainMs);
+  if (failure === undefined) startGracePeriod(services, options);
   await node.stop();
   log.info("stopped", { db: dbPath });
   return failure?.exitCode ?? EXIT.ok;
@@ -346,9 +354,10 @@ async function runWithApplication(
   application: Application,
   node: Replicator,
   services: Services,
-  { exclusive, restart, isSite, drainMs }: RunOptions,
+  options: RunOptions,
   runtime: Runtime,
 ): Promise<number> {
+  const { exclusive, restart, isSite, drainMs } = options;
   const { log } = runtime;
   const { proxy } = services;
   const failed = new AbortController();
@@ -374,6 +383,7 @@ async function runWithApplication(
   log.info("application exited", { code });
   // Slow clients may still be receiving spooled responses.
   await proxy?.drain(application.isTerminating ? drainMs : REQUEST_GRACE_MS);
+  if (application.isTerminating && !failed.signal.aborted) startGracePeriod(services, options);
   await Promise.race([publishFinalChanges(application, node, log), node.failed]);
   await node.stop();
   return failed.signal.aborted ? (failed.signal.reason as MarmotError).exitCode : code ?? EXIT.ok;

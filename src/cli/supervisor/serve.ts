@@ -8,6 +8,7 @@ import { withServeDefaults } from "../../config/serve_defaults.ts";
 import { EXIT, MarmotError } from "../../core/errors.ts";
 import { toPermissionError } from "../../runtime/permissions.ts";
 import { createStopSignal, ENVIRONMENT } from "../commands/context.ts";
+import { GracePeriod } from "./grace_period.ts";
 import { ignoreControlSignals } from "./control_signals.ts";
 import { createCommandLog, type Report } from "../commands/output.ts";
 import { Application } from "./application.ts";
@@ -71,7 +72,9 @@ export async function run(
   const drainMs = Math.max(MIN_DRAIN_MS, given.config.proxyMaxHold);
   const backupMs = keepStore(given).effective.config.store === undefined ? 0 : BACKUP_STOP_TIMEOUT_MS;
   const departureMs = given.config.ephemeral ? DEPARTURE_TIMEOUT_MS : 0;
-  const stop = application?.stop ?? createStopSignal(log, backupMs + departureMs + (hasProxy ? drainMs + LEAVE_MS : 0));
+  const grace = new GracePeriod();
+  const stop = application?.stop ??
+    createStopSignal(log, backupMs + departureMs + (hasProxy ? drainMs + LEAVE_MS : 0), grace);
   const isNew = !given.config.create && !existsSync(dbPath);
   const { runNode } = await import("./run.ts");
   const isSite = command === "serve" || databases.length > 0 || given.config.files.length > 0;
@@ -87,13 +90,14 @@ export async function run(
   const options = {
     given,
     reconfigure,
-    overrides: { usesLease: hasProxy || exclusive },
+    overrides: { usesLease: hasProxy || exclusive, useGracePeriod: grace.use },
     dbPath,
     auxiliaries,
     isSite,
     joinCommand: site?.formatJoinCommand({ command, databases, exclusive, restart, program }, flags, given),
     log,
     stop,
+    grace,
     application,
     once,
     exclusive,

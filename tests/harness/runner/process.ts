@@ -10,6 +10,8 @@ import { BACKUP_STOP_TIMEOUT_MS } from "../../../src/core/defaults.ts";
  */
 export const WAIT_TIMEOUT_MS = 100_000;
 const STOP_TIMEOUT_MS = 10_000;
+/** Marmot takes an earlier signal for a duplicate of the first. */
+const SECOND_SIGNAL_DELAY_MS = 520;
 const RUN_TIMEOUT_MS = 60_000;
 
 /**
@@ -151,6 +153,7 @@ class RunningProgram implements Program {
 
   async stop(): Promise<Exit> {
     this.signal("SIGTERM");
+    void this.#skipGracePeriod();
     const backupMs = this.child.spawnargs.some((word) => word.includes("--store")) ? BACKUP_STOP_TIMEOUT_MS : 0;
     const timer = setTimeout(() => this.signal("SIGKILL"), STOP_TIMEOUT_MS + backupMs);
     try {
@@ -167,6 +170,15 @@ class RunningProgram implements Program {
 
   async [Symbol.asyncDispose](): Promise<void> {
     await this.stop();
+  }
+
+  /** A node with pending changes would wait for its broker, which the test may have stopped. */
+  async #skipGracePeriod(): Promise<void> {
+    const waits = this.waitFor("another signal ends the wait", { from: this.output.length });
+    if (!await waits.then(() => true, () => false)) return;
+    const timer = setTimeout(() => this.signal("SIGTERM"), SECOND_SIGNAL_DELAY_MS);
+    await this.exited;
+    clearTimeout(timer);
   }
 
   #appendOutput(stream: "stdout" | "stderr", text: string): void {
