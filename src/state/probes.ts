@@ -3,7 +3,7 @@
  * depend on the broker or on a migration, because the orchestrator may be waiting for this node before it starts the
  * other brokers or the application that migrates. They do not query the database, which that application may lock.
  */
-import { listOutageProblems, type Problem } from "../core/problems.ts";
+import { isBrokerOutage, listOutageProblems, type Problem } from "../core/problems.ts";
 import { findDatabase, isRunning } from "./data_directory.ts";
 import { describeBacklog, readBacklogReport } from "./file_backlog.ts";
 import { findFullDisk } from "./full_disk.ts";
@@ -48,10 +48,9 @@ export async function confirmProbe(probe: Probe, dbPath: string): Promise<string
 
 function findLocalProblem({ problems = [] }: NodeStatus): Problem | undefined {
   const blocking = problems.filter(({ stands }) => stands);
-  // During an outage, the shards also report that they cannot publish or subscribe.
-  const isOutage = blocking.some(({ subject, code }) => subject === "broker" && code !== "cluster_split");
+  const isBrokerLost = blocking.some((problem) => problem.subject === "broker" && isBrokerOutage(problem));
+  // A node without a broker stays connected to one that has lost its quorum, so only its shards report the outage.
   const outage = listOutageProblems(blocking);
-  return blocking.find((problem) =>
-    problem.subject === "node" ? !outage.includes(problem) : problem.subject === "shard" && !isOutage
-  );
+  return blocking.filter((problem) => !outage.includes(problem))
+    .find(({ subject }) => subject === "node" || (subject === "shard" && !isBrokerLost));
 }

@@ -181,7 +181,10 @@ test("each probe fails only for its own conditions", () =>
     const problem = (subject: Problem["subject"], stands = true): Problem => (
       { subject, name: null, reason: "blocked", since: "", times: 1, stands }
     );
+    const unavailable: Problem = { ...problem("shard"), code: "stream_unavailable" };
     const cases: [Partial<NodeStatus>, string[]][] = [
+      [{ problems: [unavailable, { ...problem("node"), code: "backlog_stalled" }] }, []],
+      [{ problems: [unavailable, problem("shard")] }, ["readiness"]],
       [{ ended: true }, ["startup", "readiness"]],
       [{ connected: false }, ["startup", "readiness"]],
       [{ problems: [problem("table"), problem("node", false)] }, []],
