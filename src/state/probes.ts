@@ -4,6 +4,7 @@
  * other brokers or the application that migrates. They do not query the database, which that application may lock.
  */
 import { isBrokerOutage, listOutageProblems, type Problem } from "../core/problems.ts";
+import { readBrokerWait } from "./broker_wait.ts";
 import { findDatabase, isRunning } from "./data_directory.ts";
 import { describeBacklog, readBacklogReport } from "./file_backlog.ts";
 import { findFullDisk } from "./full_disk.ts";
@@ -16,7 +17,8 @@ export type Probe = "startup" | "readiness" | "liveness";
 /**
  * Returns the reason why a probe fails, or undefined if it passes.
  * - startup: changes are captured, and the first connection attempt has ended. The application may start.
- * - readiness: in addition, the node responds and nothing other than the broker or a parked table blocks it.
+ * - readiness: in addition, the node responds and nothing other than the broker or a parked table blocks it. A
+ *   new node also waits once for the brokers to be complete.
  * - liveness: the node responds, or a restart would not help.
  * @throws MarmotError if the database is missing or the data directory is not accessible
  */
@@ -35,7 +37,7 @@ export function runProbe(probe: Probe, dbPath: string): string | undefined {
   const files = readBacklogReport(place.dbPath)?.files;
   if (files !== undefined && files.awaited !== null) return `uploads: ${describeBacklog(files)}`;
   const problem = findLocalProblem(status);
-  return diskFull ?? silence ?? (problem && formatProblem(problem));
+  return diskFull ?? silence ?? (problem && formatProblem(problem)) ?? readBrokerWait(place.folder);
 }
 
 /** Like `runProbe`, but asks the node unless a recent status passes. Probes are frequent, and each answer is a write. */

@@ -29,9 +29,13 @@ export async function findSpares(
 ): Promise<BrokerCandidate[]> {
   const { cluster, offers, servers, size } = topology;
   const isMember = ({ key }: BrokerCandidate) => cluster!.members.some((member) => member.key === key);
-  // Prefer a candidate that a leader has already added to the plan.
+  const isSuccessor = (offer: BrokerCandidate) => cluster!.members.some((member) => hasSameAddresses(member, offer));
+  // Prefer a candidate that a leader has already added to the plan, and then one that has taken a member's place.
   const preferred = offers.filter(({ key }) => !view.peers.includes(servers[key] ?? ""))
-    .sort((a, b) => Number(isMember(b)) - Number(isMember(a)) || compareDurability(a, b));
+    .sort((a, b) =>
+      Number(isMember(b)) - Number(isMember(a)) || compareDurability(a, b) ||
+      Number(isSuccessor(b)) - Number(isSuccessor(a))
+    );
   // Vanished machines are slow to fail, so all are probed at once.
   const probes = preferred.map(probe);
   const spares: BrokerCandidate[] = [];
@@ -41,6 +45,30 @@ export async function findSpares(
     if (spares.length < count && isAllowed && await probes[index]) spares.push(candidate);
   }
   return spares;
+}
+
+export function hasSameAddresses(a: BrokerCandidate, b: BrokerCandidate): boolean {
+  return a.addresses.length > 0 && a.addresses.join() === b.addresses.join();
+}
+
+/**
+ * Returns the server name of an offline broker at whose addresses another node now responds, with its own certificate.
+ * That broker is not just restarting. Its node remains a member, and continues without a broker if it returns.
+ */
+export async function findDisplacedBroker(
+  { cluster, offers, servers }: BrokerTopology,
+  { peers, running }: Membership,
+  probe: (candidate: BrokerCandidate) => Promise<boolean> = isCandidateReachable,
+): Promise<string | undefined> {
+  const nodes = new Map([...cluster!.members, ...offers].map((node) => [node.key, node]));
+  for (const member of cluster!.members) {
+    const server = servers[member.key] ?? "";
+    if (!peers.includes(server) || running.includes(server)) continue;
+    const others = [...nodes.values()].filter((node) => node.key !== member.key && hasSameAddresses(node, member));
+    // If several respond, the addresses are a name that they share.
+    if ((await Promise.all(others.map((node) => probe(node)))).filter(Boolean).length === 1) return server;
+  }
+  return undefined;
 }
 
 /**

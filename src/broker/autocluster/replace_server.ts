@@ -15,7 +15,7 @@ import {
   resumeAllStreams,
 } from "./replica_count.ts";
 import { deliverClusterSecret } from "./candidates.ts";
-import { findSpares } from "./placement.ts";
+import { findDisplacedBroker, findSpares } from "./placement.ts";
 import {
   type BrokerCandidate,
   type BrokerTopology,
@@ -100,7 +100,7 @@ export class BrokerReplacer {
     const isOverdue = (name: string) => now - this.#offlineSince.get(name)! >= this.options.replaceAfterMs;
     // A leaving node cannot wait for an offline broker, without which it must not stop its own.
     const lost = offline.find((name) => leaving.includes(name)) ??
-      offline.find((name) => leaver !== undefined || isOverdue(name));
+      offline.find((name) => leaver !== undefined || isOverdue(name)) ?? await findDisplacedBroker(topology, view);
     // The successors of all leaving nodes start together, because those share one stop timeout.
     const staying = online.filter((name) => !leaving.includes(name)).length;
     const successors = Math.min(online.length, topology.size) - staying;

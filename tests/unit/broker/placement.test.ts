@@ -1,12 +1,18 @@
 /** Tests which nodes get and keep brokers. Upper-case letters stand for permanent nodes, and others for ephemeral ones. */
 import assert from "node:assert/strict";
 import { test } from "node:test";
-import { chooseSoleBroker, findSpares } from "../../../src/broker/autocluster/placement.ts";
+import { chooseSoleBroker, findDisplacedBroker, findSpares } from "../../../src/broker/autocluster/placement.ts";
 import { parseTopology, withShrinkTo } from "../../../src/broker/server/cluster_topology.ts";
 
-function createCluster({ members = "", offers = "", leaving = "", offline = "" }) {
+function createCluster({ members = "", offers = "", leaving = "", offline = "", namesakes = "" }) {
   const describe = (keys: string) =>
-    [...keys].map((key) => ({ key, name: key, addresses: [], authority: "", isEphemeral: key >= "a" || undefined }));
+    [...keys].map((key) => ({
+      key,
+      name: key,
+      addresses: [namesakes.includes(key) ? "shared" : key],
+      authority: "",
+      isEphemeral: key >= "a" || undefined,
+    }));
   const topology = parseTopology(JSON.stringify({
     offers: describe(offers),
     cluster: { id: "", digest: "", users: [], ready: true, members: describe(members) },
@@ -47,4 +53,19 @@ test("a departure does not end an operator's request for a single broker", () =>
   const [topology] = createCluster({ members: "abc" });
   assert.equal(withShrinkTo(topology, "b").regrows, true);
   assert.equal(withShrinkTo({ ...topology, single: true }, "b").regrows, undefined);
+});
+
+test("a candidate that responds at the address of an offline broker takes its place", async () => {
+  const find = (namesakes: string, offline = "B") =>
+    findDisplacedBroker(
+      ...createCluster({ members: "ABC", offers: "BCDEx", offline, namesakes }),
+      ({ key }) => Promise.resolve(key !== "x"),
+    );
+  assert.equal(await find("BE"), "B");
+  assert.equal(await find("BEx"), "B");
+  assert.equal(await recruit(1, { members: "ABC", offline: "B", offers: "DE", namesakes: "BE" }), "E");
+  assert.equal(await find("BE", ""), undefined, "the broker runs");
+  assert.equal(await find(""), undefined, "the candidates have other addresses");
+  assert.equal(await find("Bx"), undefined, "the candidate is an earlier node at that address");
+  assert.equal(await find("ABC"), undefined, "all nodes advertise one name");
 });
