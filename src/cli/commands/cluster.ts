@@ -93,7 +93,7 @@ export async function cluster(
 
 /**
  * Returns the topology's `survivor`. The broker stays on the first node, on whose address clients may depend, or where
- * an earlier shrink is moving the streams. If that node is offline, this one takes its place.
+ * an earlier shrink is moving the streams. If that node is offline or has been forgotten, this one takes its place.
  */
 async function chooseSurvivor(
   context: CommandContext,
@@ -102,13 +102,18 @@ async function chooseSurvivor(
   ownKey: string | undefined,
 ): Promise<string | undefined> {
   const preferred = findSurvivor(topology);
-  if (preferred === undefined || await isCandidateReachable(preferred)) return topology.survivor;
-  // This machine may be the only one that cannot reach its gateway.
+  if (preferred === undefined) return topology.survivor;
   const running = (await listNodes(broker, context.runtime, context.signal)).filter(({ state }) => state === "runs");
   const isRunning = (key: string) =>
     running.some(({ server }) => server !== undefined && server === topology.servers[key]);
-  if (isRunning(preferred.key)) return topology.survivor;
-  if (!topology.cluster!.members.some(({ key }) => key === ownKey && isRunning(key))) {
+  const runsBroker = topology.cluster!.members.some(({ key }) => key === ownKey && isRunning(key));
+  // This machine may be the only one that cannot reach its gateway.
+  if (isRunning(preferred.key) || await isCandidateReachable(preferred)) {
+    // Only an invited node reports its key. It heads the plan by chance, and can continue without a broker.
+    const isInvited = running.some(({ key }) => key === preferred.key);
+    return isInvited && runsBroker && !topology.single ? ownKey : topology.survivor;
+  }
+  if (!runsBroker) {
     throw new MarmotError(
       `Cannot shrink the cluster: ${preferred.name} is offline, and this node is not running a broker. ` +
         "Run the command on a running node that should keep its broker.",
