@@ -24,6 +24,7 @@ import { readNodeSecret } from "../../app/saved_settings.ts";
 import type { CommandContext } from "./context.ts";
 import { waitForStartup } from "../../state/startup.ts";
 import { readStatusFile, requestStatus } from "../../state/status.ts";
+import { SHORT_ID_LENGTH } from "../../core/format.ts";
 import { disconnectOnExit } from "../../nats/disposal.ts";
 
 /** A logger that discards all messages. */
@@ -125,7 +126,9 @@ export function findNodeByName<N extends Pick<ListedNode, "id" | "name">>(
   if (exact !== undefined) return exact;
   const [node] = matches;
   if (node !== undefined && matches.length === 1) return node;
-  const reason = node === undefined ? "there is no such node" : "more than one node matches";
+  // A node that has replaced its disk has the name of its predecessor.
+  const ids = matches.map(({ id }) => id.slice(0, SHORT_ID_LENGTH)).join(", ");
+  const reason = node === undefined ? "there is no such node" : `more than one node matches, so give its ID (${ids})`;
   throw new MarmotError(`Cannot ${operation}: ${reason}. Run \`marmot nodes\` to list the nodes.`, EXIT.usage);
 }
 

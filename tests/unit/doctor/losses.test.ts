@@ -134,6 +134,8 @@ test("a command finds a node by each name that the dashboard can show, unless it
   }, { id: "f4", name: "d:/app.db" }];
   const find = (name: string) => findNodeByName(name, nodes, "forget it").id;
   assert.deepEqual(["b", "c:y", "c:/x/app.db", "e"].map(find), ["a1", "e3", "d2", "e3"]);
-  for (const name of ["c", "c:app.db", "d"]) assert.throws(() => find(name), /more than one node matches/);
+  for (const name of ["c", "c:app.db", "d"]) {
+    assert.throws(() => find(name), /more than one node matches.* ID \(\w+, \w+/);
+  }
   assert.throws(() => find("z"), /no such node/);
 });
