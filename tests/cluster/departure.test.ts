@@ -73,7 +73,7 @@ test("a broker's node that is killed at each step of leaving loses no row, and f
   // The invitation outlives its issuer, whose broker then goes to the node that has joined again.
   await a.stop();
   await connect(b, ...flags.slice(1));
-  assert.match(await marmot(c, "forget", (await findId(c, a))!, "--force"), /replaces its broker/);
+  assert.match(await marmot(c, "forget", (await findId(c, a))!, "--force"), /are revoked.*replaces its broker/s);
   await waitUntilFormed(cluster);
   await cluster.converged({ nodes: [b, c, d] });
   assert.equal(await d.app.value("SELECT count(*) FROM note"), 3 * (STEPS.length + 1));

@@ -1,14 +1,15 @@
 /** Tests that revocations reach every gateway, whichever node runs the command. */
 import assert from "node:assert/strict";
-import { readFileSync } from "node:fs";
+import { copyFileSync, readFileSync } from "node:fs";
 import { resolveBrokerDirectory } from "../../src/broker/server/cluster_topology.ts";
-import { getBrokerFiles } from "../../src/broker/server/files.ts";
+import { getBrokerFiles, loadOrCreatePublicKey } from "../../src/broker/server/files.ts";
 import { EXIT } from "../../src/core/errors.ts";
 import { readMemberFile } from "../../src/state/membership_file.ts";
-import { joinNode, SEED_NODE_OPTIONS } from "../harness/processes/autocluster.ts";
+import { joinNode, SEED_NODE_OPTIONS, waitUntilFormed } from "../harness/processes/autocluster.ts";
 import { isolatedClusterTests, type TestNode, waitForLog, waitUntil } from "../harness/processes/cluster.ts";
 import { runProgram } from "../harness/runner/process.ts";
 import { marmotCommand } from "../harness/runner/runtime.ts";
+import { soakOnly } from "../harness/runner/soak.ts";
 
 const GROW_TIMEOUT_MS = 90_000;
 
@@ -25,10 +26,12 @@ async function nodeIds(on: TestNode): Promise<(node: TestNode) => string> {
   return ({ path }) => nodes.find(({ name }) => name.endsWith(path))!.id;
 }
 
+function acceptsKey(host: TestNode, key: string): boolean {
+  return readFileSync(getBrokerFiles(resolveBrokerDirectory(host.folder)).configuration, "utf8").includes(key);
+}
+
 function accepts(host: TestNode, node: TestNode): boolean {
-  return readFileSync(getBrokerFiles(resolveBrokerDirectory(host.folder)).configuration, "utf8").includes(
-    readMemberFile(node.folder)!.key,
-  );
+  return acceptsKey(host, readMemberFile(node.folder)!.key);
 }
 
 test("lists and revokes an invitation that another node issued, with which a member still starts", async (cluster) => {
@@ -85,3 +88,28 @@ test("forgets a node while its inviter is offline, and a broker node after a shr
   await marmot(a.path, ["forget", getNodeId(c)]);
   assert.deepEqual([b, c, d].map((node) => accepts(a, node)), [true, false, false]);
 });
+
+soakOnly(test)(
+  "revokes the first node's key, also if an earlier version gave its broker the same one",
+  async (cluster) => {
+    const { a } = cluster;
+    const [b, c] = [await joinNode(cluster, "b"), await joinNode(cluster, "c")];
+    await waitUntilFormed(cluster);
+    const id = (await nodeIds(b))(a);
+    const [own, clustered] = [getBrokerFiles(a.folder), getBrokerFiles(resolveBrokerDirectory(a.folder))];
+    const key = await loadOrCreatePublicKey(own.credentials);
+    assert.notEqual(await loadOrCreatePublicKey(clustered.credentials), key);
+    const listAccepting = () => [a, b, c].filter((host) => acceptsKey(host, key)).map(({ name }) => name);
+    assert.deepEqual(listAccepting(), ["a", "b", "c"]);
+    await a.stop();
+    copyFileSync(own.credentials, clustered.credentials);
+
+    assert.match((await marmot(b.path, ["forget", id, "--force"])).stdout, /Its key .* revoked/);
+    assert.deepEqual(listAccepting(), ["a"]);
+    await b.app.run("INSERT INTO note VALUES ('private', '')");
+    await cluster.converged({ nodes: [b, c] });
+    assert.match((await marmot(a.path, [...a.args], EXIT.refused)).stderr, /revoked this node's key/);
+    assert.deepEqual(listAccepting(), []);
+    assert.equal(await a.app.value("SELECT count(*) FROM note"), 0);
+  },
+);

@@ -2,12 +2,19 @@
  * Runs this node's broker as a member of an automatic cluster, and moves its store when it becomes standalone again.
  */
 import { existsSync } from "node:fs";
+import { join } from "node:path";
 import { setTimeout as sleep } from "node:timers/promises";
 import type { Log } from "../../core/runtime_interface.ts";
 import { ClusterMonitor } from "../server/cluster_monitor.ts";
 import type { HostPort } from "../server/server_config.ts";
 import { resetReplicaCounts } from "../server/offline_replica_reset.ts";
-import { createBrokerDirectories, getBrokerFiles, readBrokerState, writeBrokerState } from "../server/files.ts";
+import {
+  createBrokerDirectories,
+  getBrokerFiles,
+  loadOrCreatePublicKey,
+  readBrokerState,
+  writeBrokerState,
+} from "../server/files.ts";
 import { stopOrphanedServers } from "../server/orphan_processes.ts";
 import { ClusterInspector, hasQuorum } from "../server/cluster_view.ts";
 import { probePort } from "../server/ports.ts";
@@ -81,7 +88,8 @@ export class ClusterBroker {
     try {
       const listen = options.listen ?? (previousPort === undefined ? ports.clients : undefined);
       const settings = { folder: folder.path, program, listen, previousPort, cluster, users: refreshUsers };
-      const server = await startServer({ ...settings, signal: options.signal }, log);
+      const credentialsFile = await chooseCredentialsFile(folder, key);
+      const server = await startServer({ ...settings, credentialsFile, signal: options.signal }, log);
       return new ClusterBroker(server, new ClusterMonitor(server, cluster, log), routeProxy, refreshRoutes);
     } catch (error) {
       await routeProxy.close();
@@ -104,6 +112,16 @@ export class ClusterBroker {
     await this.server.stop();
     await this.routeProxy.close();
   }
+}
+
+/**
+ * A broker always accepts its own key, so that must not be its node's, which can be revoked. Earlier versions gave it a
+ * copy of the first node's key. The copy stays, because clients may have been configured with its path.
+ */
+async function chooseCredentialsFile({ path }: ClusterPlanStore, nodeKey: string): Promise<string> {
+  const { credentials } = getBrokerFiles(path);
+  const isCopy = existsSync(credentials) && await loadOrCreatePublicKey(credentials) === nodeKey;
+  return isCopy ? join(path, "broker-credentials") : credentials;
 }
 
 /**

@@ -128,7 +128,10 @@ export class BrokerPeer {
       if (2 * reachable.size > plan.members.length) await this.#discardStoreIfDiverged();
     }
     const runsBroker = plan !== undefined && this.#shouldRunBroker(plan);
+    this.#requireAccess();
     if (runsBroker) await this.#startBroker(plan);
+    // The start has copied the revocations of the other gateways.
+    this.#requireAccess();
     // A seed that has moved announces its addresses through a candidate's gateway.
     if (runsBroker || (isCandidate && new GatewayStore(folder).settings() !== undefined)) {
       await local.openGateway().catch((error) => this.#logFailure(error));
@@ -250,6 +253,7 @@ export class BrokerPeer {
       this.#seed ??= new ClusterSeed(local, { ...this.options, signal: this.#shutdown.signal }, this.log);
       return await this.#seed.reconcile(registry, this.#seedGoal);
     }
+    this.#requireAccess();
     if (local.server !== undefined && !local.quorumStatus.isLost && await this.#discardStoreIfDiverged()) {
       await this.#startBroker(this.#plans.read()!);
     }
@@ -293,6 +297,15 @@ export class BrokerPeer {
     const hasSpare = cluster.members.length > topology.size ||
       topology.leaving?.some((key) => !this.#isMember(cluster, key));
     if (topology.leaving?.length && hasSpare) return LEAVING_CHECK_INTERVAL_MS;
+  }
+
+  /** @throws MarmotError (refused) on a forgotten seed, which would otherwise take its rejections for an outage */
+  #requireAccess(): void {
+    const { folder, key } = this.options;
+    if (!this.local.isSeed || !new GatewayStore(folder).revocations().includes(key)) return;
+    const error = staleDirectoryError(folder, "a node with a broker", "`marmot forget` revoked this node's key");
+    this.options.onSuperseded(error);
+    throw error;
   }
 
   /** Publishes the seed's ready plan after the migration, or after the registry was lost. */

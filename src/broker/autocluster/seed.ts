@@ -5,8 +5,6 @@
  */
 import { randomBytes } from "node:crypto";
 import { existsSync } from "node:fs";
-import { readFile } from "node:fs/promises";
-import { join } from "node:path";
 import { errorMessage } from "../../core/errors.ts";
 import type { Registry } from "../../core/broker_interface.ts";
 import type { Log } from "../../core/runtime_interface.ts";
@@ -45,7 +43,6 @@ import { measureDirectorySize, type ShrinkableStreams } from "./disk_space_check
 import type { LocalBroker } from "./local_broker.ts";
 import { mayRunBroker } from "./placement.ts";
 import { CLUSTER_SIZE, computeReplicaCount } from "../../nats/replica_count.ts";
-import { writeFileAtomic } from "../../runtime/atomic_file.ts";
 import { rm } from "../../runtime/file_entries.ts";
 
 /** The time limit for the three brokers to connect to each other. Replication continues during this time. */
@@ -213,7 +210,7 @@ export class ClusterSeed {
 
   async #formCluster(others: readonly BrokerCandidate[], registry: Registry): Promise<void> {
     const { folder, program, shrinkStreams } = this.options;
-    const { credentials, store } = getBrokerFiles(folder);
+    const { store } = getBrokerFiles(folder);
     const self = this.local.describe();
     const { key } = self;
     const secret = randomBytes(SECRET_BYTES).toString("base64url");
@@ -230,7 +227,6 @@ export class ClusterSeed {
     this.#plans.clear();
     this.#plans.write(plan);
     this.#plans.writeSecret(secret);
-    writeFileAtomic(join(this.#plans.path, "credentials"), await readFile(credentials));
     const started = performance.now();
     let newBroker: ClusterBroker | undefined;
     try {

@@ -4,7 +4,6 @@
  * with an empty store, like a broker that has lost its disk.
  */
 import { readFile } from "node:fs/promises";
-import { join } from "node:path";
 import * as v from "valibot";
 import type { Registry } from "../../core/broker_interface.ts";
 import { ClusterNotFormedError, EXIT, MarmotError } from "../../core/errors.ts";
@@ -21,7 +20,6 @@ import {
   readTopology,
 } from "../server/cluster_topology.ts";
 import { CLUSTER_SIZE } from "../../nats/replica_count.ts";
-import { writeFileAtomic } from "../../runtime/atomic_file.ts";
 
 const rejoinStateSchema = v.object({
   plan: clusterPlanSchema,
@@ -130,7 +128,6 @@ export async function prepareRejoin(
   // The restored files lack the nodes that this gateway admitted after the backup was taken.
   const names = new Map(plan.members.map((member) => [member.key, member.name]));
   new GatewayStore(folder).importMembers(admitted.map((key) => [key, names.get(key)]), new Date());
-  writeFileAtomic(join(plans.path, "credentials"), await readFile(getBrokerFiles(folder).credentials));
   plans.writeSecret(secret);
   plans.write(plan);
   log.warn(

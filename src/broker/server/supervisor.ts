@@ -83,6 +83,8 @@ export interface ServerOptions {
   readonly leafListen?: HostPort | undefined;
   /** The certificate for `listen`, `cluster` and `leafListen`. The default client address does not use TLS. */
   readonly tls?: CertificateFiles | undefined;
+  /** The file of the broker's own key, which it always accepts. Defaults to the one in `folder`. */
+  readonly credentialsFile?: string | undefined;
   /** Returns the public nkeys to accept in addition to the broker's own. Defaults to the gateway's members. */
   readonly users?: (() => readonly string[]) | undefined;
   /** Reloads the server through its system account instead of with SIGHUP. Defaults to true on Windows. */
@@ -117,7 +119,8 @@ export interface EmbeddedServer extends InspectorTarget {
  */
 export async function startServer(options: ServerOptions, log: Log): Promise<EmbeddedServer> {
   const binary = await selectBinary(options);
-  const files = getBrokerFiles(options.folder);
+  const defaults = getBrokerFiles(options.folder);
+  const files = { ...defaults, credentials: options.credentialsFile ?? defaults.credentials };
   const startPlan = await prepareStart(options, files, log).catch((error: unknown) => {
     throw createDirectoryError(files, error);
   });

@@ -28,7 +28,6 @@ import { awaitConfirmation } from "./invitations.ts";
 import { findNodeByName, withBroker } from "./connect.ts";
 import type { CommandContext } from "./context.ts";
 import type { Report } from "./output.ts";
-import { publishDeparture } from "../../broker/gateway/departed_keys.ts";
 import { isCandidateReachable } from "../../broker/autocluster/candidates.ts";
 import { DATABASES_KEY, DIRECTORIES_KEY, openAuxiliaryBroker } from "../../cluster/site_databases.ts";
 import { FILES_DATABASE } from "../../state/site_file.ts";
@@ -67,20 +66,20 @@ export async function forget(context: CommandContext, name: string, force: boole
     const before = await readTopology(registry);
     reject(brokerObstacle(node, before, force));
     reject(nodeObstacle(node, nodes, readMemberFile(folder)?.key, force));
-    const listed = findPlanMember(node, before);
+    const listed = isNamesake(node, nodes, before) ? undefined : findPlanMember(node, before);
     // A node that has replaced its database runs the same broker under a new ID.
     const host = listed === undefined || await isCandidateReachable(listed) ? undefined : listed;
     if (listed !== host && node.key !== undefined) reject("its gateway still responds. Stop its broker's node first");
     const mayRejoin = mayHavePeerSecret(await readAccess(registry), node.key);
     if (host !== undefined) await requestReplacement(registry, host.key);
-    // The first node has no invitation, and its key is valid while it is in the plan.
-    if (host !== undefined && node.key === undefined) await publishDeparture(registry, host.key);
-    const lines = node.key === undefined && host === undefined
+    // The first node reports no key, but the plan has it.
+    const key = node.key ?? host?.key;
+    const lines = key === undefined
       ? [
         `Forgot ${node.name} in the node list only. No access was revoked: the node did not join by invitation, and can ` +
         "reconnect until you replace the credentials that it uses.",
       ]
-      : [`Forgot ${node.name}.`, ...node.key === undefined ? [] : await revokeKey(context, registry, node.key, nodes)];
+      : [`Forgot ${node.name}.`, ...await revokeKey(context, registry, key, nodes)];
     if (host !== undefined) lines.push("A spare node replaces its broker at once, or else the next node that joins.");
     // The cluster may have selected the node as a broker since the first check.
     const brokers = await readTopology(registry);
@@ -144,6 +143,13 @@ function findPlanMember(
   // The seed node reports no key.
   const seed = cluster.members[0]!;
   return seed.name === name || (server !== undefined && servers[seed.key] === server) ? seed : undefined;
+}
+
+/** Returns true if the node has only the name of the first node, whose broker another entry names. */
+function isNamesake(node: NodeIdentity, nodes: readonly NodeIdentity[], brokers: BrokerTopology): boolean {
+  const server = brokers.servers[findPlanMember(node, brokers)?.key ?? ""];
+  if (node.key !== undefined || server === undefined || node.server === server) return false;
+  return nodes.some((other) => other.server === server);
 }
 
 /** Returns why forgetting the node would be ineffective or unsafe, or undefined if it can be forgotten. */
