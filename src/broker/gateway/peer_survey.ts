@@ -1,10 +1,9 @@
 /** Asks the nodes of --peers whether they have a cluster. */
 import { randomUUID } from "node:crypto";
-import { lookup, type LookupAddress } from "node:dns";
-import { promisify } from "node:util";
+import { isIPv4 } from "node:net";
 import { parseHostPort } from "../../config/value_parsers.ts";
-import { untilAborted } from "../../core/async.ts";
 import { errorMessage } from "../../core/errors.ts";
+import { resolveHost } from "../../runtime/host_addresses.ts";
 import { formatHostPort } from "../server/server_config.ts";
 import { sendPeerQuestion } from "./client.ts";
 import { type PeerAnswer, signQuestion, verifyAnswer } from "./peer_secret.ts";
@@ -22,7 +21,7 @@ export type PeerReply = (PeerAnswer | { readonly state: "unknown"; readonly reas
 interface SurveyOptions {
   /** The public nkey of a member that asks whether it was forgotten. */
   readonly key?: string | undefined;
-  readonly resolve?: (host: string) => Promise<readonly LookupAddress[]>;
+  readonly resolve?: typeof resolveHost;
 }
 
 /**
@@ -33,7 +32,7 @@ export async function surveyPeers(
   peers: readonly string[],
   secret: string,
   signal: AbortSignal,
-  { key, resolve = (host) => promisify(lookup)(host, { all: true }) }: SurveyOptions = {},
+  { key, resolve = resolveHost }: SurveyOptions = {},
 ): Promise<PeerReply[]> {
   const ask = async (name: string, address: string): Promise<PeerReply> => {
     const question = { nonce: randomUUID(), key };
@@ -49,7 +48,7 @@ export async function surveyPeers(
   const replies = listPeerAddresses(peers).map(async (name) => {
     const { host, port } = parseHostPort(name)!;
     // The connection then reports the failure, unless an HTTP proxy can resolve the name.
-    const addresses = selectAddresses(await untilAborted(resolve(host), signal).catch(() => []), port);
+    const addresses = selectAddresses(await resolve(host, signal).catch(() => []), port);
     return await Promise.all((addresses.length > 1 ? addresses : [name]).map((address) => ask(name, address)));
   });
   return (await Promise.all(replies)).flat();
@@ -61,8 +60,7 @@ export function listPeerAddresses(peers: readonly string[]): string[] {
 }
 
 /** A name may stand for several nodes. Only one IP version counts, because a gateway need not listen on both. */
-function selectAddresses(found: readonly LookupAddress[], port: number): string[] {
-  const ipv4 = found.filter(({ family }) => family === 4);
-  const addresses = (ipv4.length > 0 ? ipv4 : found).map(({ address }) => formatHostPort({ host: address, port }));
-  return [...new Set(addresses)].sort();
+function selectAddresses(found: readonly string[], port: number): string[] {
+  const ipv4 = found.filter((address) => isIPv4(address));
+  return (ipv4.length > 0 ? ipv4 : found).map((host) => formatHostPort({ host, port })).sort();
 }

@@ -166,7 +166,7 @@ test("a forgotten node joins again with a new key, unless the secret was replace
 test("every IPv4 address of a name is asked", async () => {
   await using machines = await createMachines();
   await machines.openGateway();
-  const found = [{ address: "::1", family: 6 }, { address: "127.0.0.2", family: 4 }, { address: HOST, family: 4 }];
+  const found = ["::1", "127.0.0.2", HOST];
   const [port] = machines.ports;
   const replies = await surveyPeers([`group:${port}`], SECRET, NEVER, { resolve: () => Promise.resolve(found) });
   assert.deepEqual(replies.map(({ address, state }) => [address, state]), [
