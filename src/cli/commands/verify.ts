@@ -1,8 +1,9 @@
 /** `marmot verify`: requests a comparison of all nodes' tables from the local node and reports the result. */
 import type { Broker } from "../../core/broker_interface.ts";
-import { EXIT, MarmotError } from "../../core/errors.ts";
+import { BrokerUnreachableError, EXIT, MarmotError } from "../../core/errors.ts";
 import { formatCount, joinLines, quoteShellWord, SHORT_ID_LENGTH } from "../../core/format.ts";
 import { ProgressReporter } from "../../core/progress.ts";
+import { retryBroker } from "../../core/retry.ts";
 import { buildFindings, describeOrphans } from "../../doctor/findings.ts";
 import { formatFinding } from "../../doctor/format.ts";
 import { findDatabase, isRunning, type NodePlace } from "../../state/data_directory.ts";
@@ -22,6 +23,8 @@ const POLL_INTERVAL_MS = 100;
 const RESEND_INTERVAL_MS = 2_000;
 /** How long the node has to accept the request. */
 const ACCEPT_TIMEOUT_MS = 30_000;
+/** How long to retry brokers that are electing a leader, as they do after a restart. */
+const ELECTION_TIMEOUT_MS = 10_000;
 const MAX_LISTED_ROWS = 20;
 const CLAIMED_ADVICE = ", although it is running or has only just ended. Check its log, and try again.";
 
@@ -49,9 +52,11 @@ export async function verify(
         EXIT.usage,
       );
     }
-    const sourceNode = from === undefined
-      ? undefined
-      : findNodeByName(from, await listNodes(broker, runtime, signal), `repair from ${from}`);
+    const sourceNode = from === undefined ? undefined : findNodeByName(
+      from,
+      await retryElection(context, () => listNodes(broker, runtime, signal)),
+      `repair from ${from}`,
+    );
     const request = { id: bytesToHex(runtime.random.bytes(8)), node, table, from: sourceNode?.id };
     try {
       const report = await waitForReport(context, broker, place, request);
@@ -64,9 +69,25 @@ export async function verify(
         exitCode,
       };
     } finally {
-      await requestVerify(broker.registry, undefined);
+      await withdrawRequest(context, broker);
     }
-  });
+  }, isRunning(place) ? ELECTION_TIMEOUT_MS : 0);
+}
+
+function retryElection<T>({ runtime, signal }: CommandContext, request: () => Promise<T>): Promise<T> {
+  return retryBroker(request, runtime.clock, signal, ELECTION_TIMEOUT_MS);
+}
+
+/** The request soon expires by itself, so an outage must not replace the verification's result. */
+async function withdrawRequest({ runtime: { log } }: CommandContext, { registry }: Broker): Promise<void> {
+  try {
+    await requestVerify(registry, undefined);
+  } catch (error) {
+    if (!(error instanceof BrokerUnreachableError)) throw error;
+    log.warn("cannot withdraw the request, so the node finishes any comparison it has begun", {
+      reason: error.message,
+    });
+  }
 }
 
 /** Sends the request until the node accepts it, then polls the node's report file until the verification finishes. */
@@ -92,7 +113,7 @@ async function waitForReport(
         throw verifyError("the local node is not responding. Check that it can reach its broker");
       }
       if (now - requestedAt > RESEND_INTERVAL_MS) {
-        await requestVerify(registry, request);
+        await retryElection(context, () => requestVerify(registry, request));
         requestedAt = now;
       }
     } else if (report.failure !== null) throw verifyError(report.failure);
