@@ -27,6 +27,7 @@ import { hasJoinInfo, resolveDatabasePaths } from "../state/database_paths.ts";
 import { backupPath, readFormerNode } from "../state/metadata_backup.ts";
 import { collectAndDecide, observeDisk } from "../state/start_facts.ts";
 import { rejectionError } from "../state/start_messages.ts";
+import { withStartupStep } from "../state/startup.ts";
 import { type BrokerProvider, createBrokerProvider } from "./broker_provider.ts";
 import { downloadMemberDatabase } from "./join_by_invitation.ts";
 
@@ -71,7 +72,12 @@ export async function prepareDatabase(context: PreparationContext): Promise<void
     });
     switch (decision) {
       case "download":
-        return await downloadMemberDatabase(effective, runtime, signal, context.admit);
+        return await withStartupStep(
+          place,
+          "downloading the database",
+          runtime,
+          (reporting) => downloadMemberDatabase(effective, reporting, signal, context.admit),
+        );
       case "recover":
         runtime.log.warn("database file is missing; downloading it from the cluster", { db: place.dbPath });
         return void await withBroker((broker) => {

@@ -17,7 +17,13 @@ import { didYouMean } from "../config/suggest.ts";
 import type { Database } from "../core/database_interface.ts";
 import { errorMessage, EXIT, MarmotError, unlessFailing } from "../core/errors.ts";
 import { rmSync } from "../runtime/file_entries.ts";
-import { closeOnExit, PRIVATE_DIRECTORY_MODE, PRIVATE_FILE_MODE, readFileSize } from "../runtime/files.ts";
+import {
+  closeOnExit,
+  PRIVATE_DIRECTORY_MODE,
+  PRIVATE_FILE_MODE,
+  readFileSize,
+  readIfExists,
+} from "../runtime/files.ts";
 import {
   COMMAND_BUSY_TIMEOUT_MS,
   type ConnectionOptions,
@@ -114,6 +120,8 @@ export function findDatabase(path: string, create: boolean): NodePlace {
   if (created) {
     requireVisible(path);
     if (!create) {
+      const wait = describeWaitForDatabase(path);
+      if (wait !== undefined) throw new MarmotError(`${wait}, so ${path} does not exist yet.`, EXIT.database);
       throw new MarmotError(
         `Cannot open ${path}: the file does not exist.${suggestDatabase(path)} Use --join INVITATION to download ` +
           "it from a cluster, or --create to restore it from --store. Without a backup, that creates an empty database.",
@@ -229,6 +237,27 @@ export function isRunning(place: NodePlace): boolean {
   const lock = openLock(path, 0, journalMode);
   lock?.release();
   return lock === undefined;
+}
+
+export function startupMarkerPath(folder: string): string {
+  return join(folder, "starting");
+}
+
+/** Returns what a starting node is doing, or undefined if it has started or is not running. */
+export function readStartupStep(place: NodePlace): string | undefined {
+  const path = startupMarkerPath(place.folder);
+  return existsSync(path) && isRunning(place) ? readIfExists(path) : undefined;
+}
+
+export function describeStartup(step: string): string {
+  return `Marmot is still starting (${step})`;
+}
+
+/** Says what a node is doing that has yet to create, download or restore this missing file. */
+export function describeWaitForDatabase(path: string): string | undefined {
+  if (existsSync(path) || !existsSync(dirname(path))) return undefined;
+  const step = readStartupStep({ ...resolveDatabasePaths(path), created: false });
+  return step && describeStartup(step);
 }
 
 const PROBLEM_MESSAGES: Partial<Record<ReturnType<typeof sqliteProblem>, string>> = {

@@ -3,11 +3,10 @@ import { isBrokerOutage, msSince, type Problem } from "../core/problems.ts";
 import type { Clock } from "../core/runtime_interface.ts";
 import type { BlobWatch } from "../sqlite/changelog/blob_watches.ts";
 import { describeStreamedBlobs, findStreamedBlobs } from "../sqlite/install/streamed_contents.ts";
-import { withDatabase } from "./data_directory.ts";
+import { describeStartup, withDatabase } from "./data_directory.ts";
 import { formatFault } from "./faults.ts";
 import { describeBacklog } from "./file_backlog.ts";
 import { listStops, readStatus, type StatusReport } from "./status.ts";
-import { describeStartup } from "./startup.ts";
 
 /** Shorter faults are not reported, so that restarting Marmot, its broker or the machine does not raise an alert. */
 const GRACE_MS = 5_000;

@@ -10,7 +10,7 @@ import { type BlobWatch, hasBlobWatches } from "../sqlite/changelog/blob_watches
 import { describeStreamedBlobs, findStreamedBlobs } from "../sqlite/install/streamed_contents.ts";
 import { isPublishingMigration, listUnrepairedTables } from "../sqlite/metadata/pending_migration.ts";
 import { waitForCommit } from "./commit_request.ts";
-import { findDatabase, isRunning, toCommandError } from "./data_directory.ts";
+import { describeStartup, findDatabase, isRunning, readStartupStep, toCommandError } from "./data_directory.ts";
 import type { Clock, Log } from "../core/runtime_interface.ts";
 import { countTablesStillPending, type PendingMarks, readPendingMarks } from "../sqlite/changelog/change_log.ts";
 import { openDatabase, sqliteProblem, transaction } from "../sqlite/driver/connection.ts";
@@ -21,7 +21,7 @@ import { hasMigrationTool } from "../sqlite/ddl/migration_tables.ts";
 import { SCHEMA_SETTING_METADATA_KEY } from "../sqlite/metadata/restored_settings.ts";
 import { readParkedTables } from "../sqlite/metadata/parked_changes.ts";
 import { findUncapturedRows, type UncapturedRows } from "../sqlite/mirror/install_mirrors.ts";
-import { describeStartup, readStartupStep, waitForStartup } from "./startup.ts";
+import { waitForStartup } from "./startup.ts";
 import { countDebts, hasCopyAccounts } from "../sqlite/changelog/sum_debts.ts";
 import { hasEntriesBesidesPayments } from "../sqlite/changelog/sum_entries.ts";
 

@@ -3,14 +3,20 @@
  * depend on the broker or on a migration, because the orchestrator may be waiting for this node before it starts the
  * other brokers or the application that migrates. They do not query the database, which that application may lock.
  */
+import { existsSync } from "node:fs";
 import { isBrokerOutage, listOutageProblems, type Problem } from "../core/problems.ts";
 import { readBrokerWait } from "./broker_wait.ts";
-import { findDatabase, isRunning } from "./data_directory.ts";
+import {
+  describeStartup,
+  describeWaitForDatabase,
+  findDatabase,
+  isRunning,
+  readStartupStep,
+} from "./data_directory.ts";
 import { describeBacklog, readBacklogReport } from "./file_backlog.ts";
 import { findFullDisk } from "./full_disk.ts";
 import { describeSilence, formatProblem, MAX_STATUS_AGE_MS } from "./health_check.ts";
 import { type NodeStatus, readStatusAgeMs, readStatusFile, requestStatus } from "./status.ts";
-import { describeStartup, readStartupStep } from "./startup.ts";
 
 export type Probe = "startup" | "readiness" | "liveness";
 
@@ -20,9 +26,11 @@ export type Probe = "startup" | "readiness" | "liveness";
  * - readiness: in addition, the node responds and nothing other than the broker or a parked table blocks it. A
  *   new node also waits once for the brokers to be complete.
  * - liveness: the node responds, or a restart would not help.
- * @throws MarmotError if the database is missing or the data directory is not accessible
+ * @throws MarmotError if the database is missing and no node is getting it, or the data directory is not accessible
  */
 export function runProbe(probe: Probe, dbPath: string): string | undefined {
+  const wait = describeWaitForDatabase(dbPath);
+  if (wait !== undefined) return probe === "liveness" ? undefined : wait;
   const place = findDatabase(dbPath, false);
   if (!isRunning(place)) return `Marmot is not running on ${place.dbPath}`;
   const last = readStatusFile(place);
@@ -42,6 +50,7 @@ export function runProbe(probe: Probe, dbPath: string): string | undefined {
 
 /** Like `runProbe`, but asks the node unless a recent status passes. Probes are frequent, and each answer is a write. */
 export async function confirmProbe(probe: Probe, dbPath: string): Promise<string | undefined> {
+  if (!existsSync(dbPath)) return runProbe(probe, dbPath);
   const place = findDatabase(dbPath, false);
   const isOld = readStatusFile(place) !== undefined && readStatusAgeMs(place) > MAX_STATUS_AGE_MS / 2;
   if (isOld || runProbe(probe, dbPath) !== undefined) await requestStatus(place);

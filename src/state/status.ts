@@ -3,7 +3,7 @@ import { statSync } from "node:fs";
 import { join } from "node:path";
 import { readReportFile } from "../runtime/files.ts";
 import { isPublishingMigration, listUnrepairedTables } from "../sqlite/metadata/pending_migration.ts";
-import { findDatabase, isRunning, type NodePlace, toCommandError } from "./data_directory.ts";
+import { findDatabase, isRunning, type NodePlace, readStartupStep, toCommandError } from "./data_directory.ts";
 import {
   type Condition,
   type EventCount,
@@ -51,7 +51,6 @@ import { BACKUP_STOP_REASONS, type BackupStop, findBackupStop, readBackupFile, t
 import { readRedundancy, type Redundancy } from "./redundancy_file.ts";
 import { listRemoteOverflows, readOverflowSummary, type RemoteOverflow } from "../sqlite/metadata/overflow_summary.ts";
 import { listCopies, listSetAside } from "./set_aside.ts";
-import { readStartupStep } from "./startup.ts";
 import { sendRequest } from "../runtime/request_file.ts";
 import { type ContestedColumn, readContestedColumns } from "../sqlite/metadata/contested_columns.ts";
 import { includeDebts } from "../sqlite/changelog/sum_debts.ts";

@@ -17,6 +17,8 @@ import { NEVER, pollUntil } from "../../../src/core/retry.ts";
 import { systemClock, systemRuntime } from "../../../src/runtime/system_runtime.ts";
 import { createTlsAdapter } from "../../../src/runtime/tls.ts";
 import { readMemberFile } from "../../../src/state/membership_file.ts";
+import { confirmProbe } from "../../../src/state/probes.ts";
+import { readStatus } from "../../../src/state/status.ts";
 import { createMemoryRegistry, MemoryKeyValueStore } from "../../harness/doubles/memory_registry.ts";
 import { createRecordingLog } from "../../harness/doubles/recording_log.ts";
 import { WAIT_TIMEOUT_MS } from "../../harness/runner/process.ts";
@@ -89,6 +91,16 @@ test("the node that has rows creates the cluster, although it is listed last", a
   const [empty, filled] = [machines.start(0), machines.start(1)];
   assert.equal(await filled.result, undefined);
   assert.ok(filled.hasLogged(/creating one/) && !empty.hasLogged(/creating one/));
+});
+
+test("the status and the probes of a waiting node say why it waits, and only liveness passes", async () => {
+  await using machines = await createMachines();
+  const { hasLogged } = machines.start(0);
+  await waitUntil(() => hasLogged(/these have not/));
+  const [path, reason] = [machines.dbPath(0), /still starting .*these have not: 127\.0\.0\.1:\d+/];
+  await assert.rejects(readStatus(path), reason);
+  for (const probe of ["startup", "readiness"] as const) assert.match((await confirmProbe(probe, path))!, reason);
+  assert.equal(await confirmProbe("liveness", path), undefined);
 });
 
 test("a node whose first start was interrupted continues without asking, and may still create its database", async () => {
