@@ -15,6 +15,7 @@ import { readFormerMember, readMemberFile, writeMemberFile } from "../state/memb
 import { readFormerNode } from "../state/metadata_backup.ts";
 import { selectMembers } from "./founding_decision.ts";
 import { type MemberConnection, resolveMembership } from "./join_by_invitation.ts";
+import { getGatewayAddress, listAdvertisedAddresses } from "./local_addresses.ts";
 import { searchPeers } from "./peer_search.ts";
 
 /** Kept short, because a member's start waits for it. */
@@ -38,6 +39,11 @@ export async function resolvePeerMembership(start: PeerStart): Promise<MemberCon
   const { given, given: { config }, isTransient, runtime, runtime: { log }, signal } = start;
   const { folder } = resolveDatabasePaths(config.dbPath!);
   const hasCluster = holdsCluster(folder);
+  const outsider = describeOutsider(config);
+  if (outsider !== undefined) {
+    if (!hasCluster) throw new MarmotError(`Cannot start a new node: ${outsider}.`, EXIT.usage);
+    log.warn("the list of peers does not protect this cluster", { reason: outsider });
+  }
   if (hasCluster) {
     const secret = readSecretAsMember(config, log);
     if (secret === undefined) return await resolveMembership(given, log, signal);
@@ -71,6 +77,18 @@ export function allowFounding(effective: EffectiveConfig): EffectiveConfig {
   const { config } = effective;
   if (!startsFromPeers(config) || readOwnCluster(config) !== undefined) return effective;
   return { ...effective, config: { ...config, create: true } };
+}
+
+/**
+ * A node that is listed alone asks nobody else before it creates a cluster, so its cluster must have no other node. A
+ * name for several nodes is no better, because each of them may at first resolve it only to itself.
+ */
+function describeOutsider(config: Config): string | undefined {
+  const [only, ...others] = listPeerAddresses(config.peers);
+  const own = listAdvertisedAddresses(getGatewayAddress(config), config.advertiseAddr);
+  if (others.length > 0 || own.some((address) => address.toLowerCase() === only!.toLowerCase())) return undefined;
+  return `--peers lists only ${only}, which would start a second cluster after losing its disk. Add the other ` +
+    "nodes to the list on every node. If that name is this node's, also give it as --advertise-addr";
 }
 
 /** A broker counts from its first start, because it may have admitted a node since. */

@@ -79,7 +79,7 @@ async function createMachines() {
   };
   const readKey = (index: number) => readMemberFile(`${dbPath(index)}-marmot`)?.key;
   const dispose = () => stack.disposeAsync();
-  return { ports, dbPath, setSecret, start, openGateway, readKey, stack, [Symbol.asyncDispose]: dispose };
+  return { peers, ports, dbPath, setSecret, start, openGateway, readKey, stack, [Symbol.asyncDispose]: dispose };
 }
 
 test("the node that has rows creates the cluster, although it is listed last", async () => {
@@ -144,6 +144,13 @@ test("a listener without the secret learns nothing, and cannot replay an answer"
   await waitUntil(() => hasLogged(/it has another secret/));
   assert.ok(!hasLogged(/creating one/));
   assert.ok(requests.every((text) => !text.includes(SECRET) && !text.includes(derivePeerInvitation(SECRET))));
+});
+
+test("a list of one name creates a cluster on that node, and admits no other", async () => {
+  await using machines = await createMachines();
+  const peers = machines.peers.slice(0, 1);
+  await assert.rejects(machines.start(1, { peers }).result, { exitCode: EXIT.usage, message: /lists only/ });
+  assert.equal(await machines.start(0, { peers }).result, undefined);
 });
 
 test("a short secret stops a new node, but not a member", async () => {
