@@ -51,6 +51,8 @@ export interface BrokerIdentity {
 export interface AddressExchangeOptions extends BrokerIdentity {
   /** Returns the current addresses of this node's gateway, or none if it is closed. */
   listOwnAddresses(): readonly string[];
+  /** The addresses in --peers. They are names that may outlast those that the gateways advertise. */
+  readonly peers?: readonly string[];
   /** The seed has none. */
   readMembership?(): StoredMembership | undefined;
   /** Called after a gateway has turned out to have other addresses than the stored ones. */
@@ -169,8 +171,9 @@ export class AddressExchange {
       signal.throwIfAborted();
       return v.parse(responseSchema, await sendAnnouncement(address, authority, { ...self, proof }, signal));
     };
+    const addresses = new Set([...this.listAddresses(contact), ...this.options.peers ?? []]);
     // An unreachable gateway stays pending, and the node reports broker outages separately.
-    const gateways = await raceStaggered(this.listAddresses(contact), send, () => {}).catch(() => undefined);
+    const gateways = await raceStaggered([...addresses], send, () => {}).catch(() => undefined);
     if (gateways === undefined || this.#shutdown.signal.aborted) return;
     this.#informed.add(authority);
     // Second-hand addresses may be outdated, so they are used only for gateways that have not responded themselves.
