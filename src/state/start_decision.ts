@@ -27,8 +27,12 @@ export interface SetupFacts {
   readonly hasNewInvitation: boolean;
   /** The node runs a broker of a cluster other than the invitation's. It is unknown if that cluster is unreachable. */
   readonly runsOtherBroker: boolean | "unknown";
-  /** The invitation leads to a running cluster other than that of the node's broker. */
-  readonly invitesElsewhere: boolean;
+  /** The invitation is for a cluster other than the first node's. It is unknown if that cluster is unreachable. */
+  readonly invitesElsewhere: boolean | "unknown";
+  /** The node's broker is one of several, and cannot run without the others. */
+  readonly isClustered: boolean;
+  /** The other brokers have revoked the first node's key. */
+  readonly wasForgotten: boolean;
   /** The node joined by invitation, and has since become the first node through a shrink or a takeover. */
   readonly wasInvited: boolean;
   /** The node ran the only broker, and another node has taken over from it. */
@@ -93,6 +97,7 @@ type Preparation =
   | "ignore invitation"
   | "change cluster"
   | "rejoin successor"
+  | "rejoin without broker"
   | "download"
   | "recover"
   | "retire broker"
@@ -144,14 +149,19 @@ export function decideStart(facts: StartFacts): StartDecision {
 function decideInvitation(facts: StartFacts): StartDecision {
   if (facts.file !== "missing" && facts.isInUse) return "reject: in use";
   if (facts.wasTakenOver) return "rejoin successor";
-  if (facts.file === "present" && facts.hasBrokerDirectory && facts.tables !== "none") {
-    // A former member keeps its command, in which the invitation may be renewed for the other nodes.
-    return facts.wasInvited && !facts.invitesElsewhere ? "ignore invitation" : "reject: runs own broker";
-  }
+  if (facts.file === "present" && facts.hasBrokerDirectory && facts.tables !== "none") return decideFirstNode(facts);
   if (facts.runsOtherBroker === false) return "redeem invitation";
   // After a full stop, the invitation's brokers may be waiting for this one.
   if (facts.runsOtherBroker === "unknown" && facts.tables === "own") return "ignore invitation";
   return facts.file === "missing" && !facts.isInUse ? "change cluster" : "reject: runs other broker";
+}
+
+/** All nodes may share one command, whose invitation is renewed for the others. */
+function decideFirstNode(facts: StartFacts): StartDecision {
+  if (facts.invitesElsewhere === true) return "reject: runs own broker";
+  if (facts.isClustered) return facts.wasForgotten ? "rejoin without broker" : "ignore invitation";
+  // An unreachable issuer may have taken over, or be the cluster that this node was meant to join.
+  return facts.invitesElsewhere === false || facts.wasInvited ? "ignore invitation" : "reject: runs own broker";
 }
 
 /** Returns undefined once the node has the file and the broker with which it will run. */

@@ -219,7 +219,7 @@ soakOnly(test)(
   },
 );
 
-soakOnly(test)("rejects a node's own invitation and leaves the node unchanged", async (cluster) => {
+soakOnly(test)("ignores a node's own invitation and leaves the node unchanged", async (cluster) => {
   const { a } = cluster;
   const invitation = await createInvitation(cluster);
   const join = () => runProgram([...marmotCommand(), a.path, "--join", invitation]);
@@ -228,10 +228,8 @@ soakOnly(test)("rejects a node's own invitation and leaves the node unchanged", 
   const path = createDatabasePath(cluster, "other");
   await using other = await startRemoteNode(path, "--join", invitation);
   await a.stop();
-  const whileStopped = await join();
-  assert.equal(whileStopped.code, REFUSED, whileStopped.stderr);
-  assert.match(whileStopped.stderr, /already runs its own cluster's broker/);
-  await a.start();
+  a.marmot = await startProgram([...marmotCommand(), a.path, "--join", invitation]);
+  await a.marmot.waitFor(/continuing with the existing membership.* connected broker=/s);
   await a.app.run("INSERT INTO page VALUES (-1, 'after all that')");
   await waitUntil("the gateway accepts connections again", hasPage(other.app, -1), { nodes: [a] });
 });

@@ -7,7 +7,8 @@ import { EXIT } from "../../src/core/errors.ts";
 import { readMemberFile } from "../../src/state/membership_file.ts";
 import { joinNode, SEED_NODE_OPTIONS, waitUntilFormed } from "../harness/processes/autocluster.ts";
 import { isolatedClusterTests, type TestNode, waitForLog, waitUntil } from "../harness/processes/cluster.ts";
-import { runProgram } from "../harness/runner/process.ts";
+import { createInvitation } from "../harness/processes/invitation.ts";
+import { runProgram, startProgram } from "../harness/runner/process.ts";
 import { marmotCommand } from "../harness/runner/runtime.ts";
 import { soakOnly } from "../harness/runner/soak.ts";
 
@@ -90,7 +91,7 @@ test("forgets a node while its inviter is offline, and a broker node after a shr
 });
 
 soakOnly(test)(
-  "revokes the first node's key, also if an earlier version gave its broker the same one",
+  "revokes the first node's key, also if its broker had the same one, until an invitation admits it again",
   async (cluster) => {
     const { a } = cluster;
     const [b, c] = [await joinNode(cluster, "b"), await joinNode(cluster, "c")];
@@ -108,8 +109,13 @@ soakOnly(test)(
     assert.deepEqual(listAccepting(), ["a"]);
     await b.app.run("INSERT INTO note VALUES ('private', '')");
     await cluster.converged({ nodes: [b, c] });
-    assert.match((await marmot(a.path, [...a.args], EXIT.refused)).stderr, /revoked this node's key/);
-    assert.deepEqual(listAccepting(), []);
+    assert.match((await marmot(a.path, [...a.args], EXIT.refused)).stderr, /revoked its key/);
     assert.equal(await a.app.value("SELECT count(*) FROM note"), 0);
+
+    await a.app.run("INSERT INTO note VALUES ('pending', '')");
+    a.marmot = await startProgram([...marmotCommand(), a.path, "--join", await createInvitation(b)]);
+    await cluster.converged();
+    assert.equal(await c.app.value("SELECT count(*) FROM note"), 2);
+    assert.notEqual(readMemberFile(a.folder)!.key, key);
   },
 );

@@ -70,6 +70,10 @@ export class ClusterBroker {
       await requireDiskSpace(options.folder, plan.bytes ?? 0, options);
     }
     await copyPeerRevocations(options.folder, plan, key, locate);
+    // The other brokers would still accept its routes, and send it their streams.
+    if (excludeRevokedKeys(options.folder, [key]).length === 0) {
+      throw new Error("`marmot forget` revoked this node's key");
+    }
     const ports = await ensureFreePorts(folder, log);
     const others = plan.members.filter((member) => member.key !== key);
     const routeProxy = await startRouteProxy(others.map((other) => ({ ...other, hasPriority: other.key < key })));

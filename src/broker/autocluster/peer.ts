@@ -6,7 +6,7 @@ import { setTimeout as sleep } from "node:timers/promises";
 import { sleepUnlessAborted } from "../../core/async.ts";
 import { Notifier, runTask } from "../../core/task_runner.ts";
 import type { Registry } from "../../core/broker_interface.ts";
-import { errorMessage, type MarmotError } from "../../core/errors.ts";
+import { errorMessage, EXIT, MarmotError } from "../../core/errors.ts";
 import type { Log } from "../../core/runtime_interface.ts";
 import type { NatsBroker } from "../../nats/jetstream_broker.ts";
 import { systemClock, systemRuntime } from "../../runtime/system_runtime.ts";
@@ -303,7 +303,11 @@ export class BrokerPeer {
   #requireAccess(): void {
     const { folder, key } = this.options;
     if (!this.local.isSeed || !new GatewayStore(folder).revocations().includes(key)) return;
-    const error = staleDirectoryError(folder, "a node with a broker", "`marmot forget` revoked this node's key");
+    const error = new MarmotError(
+      "Cannot run this node: `marmot forget` revoked its key. To join again and publish its pending changes, run " +
+        "`marmot invite` on another node, and start this one with --join.",
+      EXIT.refused,
+    );
     this.options.onSuperseded(error);
     throw error;
   }

@@ -74,11 +74,9 @@ export async function forget(context: CommandContext, name: string, force: boole
     if (host !== undefined) await requestReplacement(registry, host.key);
     // The first node reports no key, but the plan has it.
     const key = node.key ?? host?.key;
+    const hasExpired = isFormerFirstNode(node, nodes, before);
     const lines = key === undefined
-      ? [
-        `Forgot ${node.name} in the node list only. No access was revoked: the node did not join by invitation, and can ` +
-        "reconnect until you replace the credentials that it uses.",
-      ]
+      ? [describeKeyless(node, hasExpired)]
       : [`Forgot ${node.name}.`, ...await revokeKey(context, registry, key, nodes)];
     if (host !== undefined) lines.push("A spare node replaces its broker at once, or else the next node that joins.");
     // The cluster may have selected the node as a broker since the first check.
@@ -105,7 +103,7 @@ export async function forget(context: CommandContext, name: string, force: boole
     if (nodes.some(({ backup }) => backup) && nodes.every(({ id, backup }) => id === node.id || !backup)) {
       lines.push("Warning: the backup has ended, because no other node has --store. Restart one with that option.");
     }
-    const lockedOut = node.key !== undefined && !knowsSecret && !mayRejoin;
+    const lockedOut = (node.key !== undefined || hasExpired) && !knowsSecret && !mayRejoin;
     const lostChanges = node.state === "runs" || node.pending > 0 ? node.pending : null;
     return { text: joinLines(lines), json: { id: node.id, name: node.name, lockedOut, lostChanges, notes: lines } };
   });
@@ -150,6 +148,22 @@ function isNamesake(node: NodeIdentity, nodes: readonly NodeIdentity[], brokers:
   const server = brokers.servers[findPlanMember(node, brokers)?.key ?? ""];
   if (node.key !== undefined || server === undefined || node.server === server) return false;
   return nodes.some((other) => other.server === server);
+}
+
+/** Returns true if the node ran the first broker until another node kept its own in a shrink or a takeover. */
+function isFormerFirstNode(node: NodeIdentity, nodes: readonly ListedNode[], brokers: BrokerTopology): boolean {
+  const isAutomatic = brokers.single || brokers.over !== undefined || brokers.cluster?.ready === true;
+  if (!isAutomatic || node.key !== undefined || node.server === undefined || findPlanMember(node, brokers)) {
+    return false;
+  }
+  // A node that has replaced its database keeps its key under a new ID.
+  return !nodes.some(({ state, name, server }) => state === "runs" && (name === node.name || server === node.server));
+}
+
+function describeKeyless({ name }: NodeIdentity, hasExpired: boolean): string {
+  if (hasExpired) return `Forgot ${name}. Its key has been invalid since the cluster continued without its broker.`;
+  return `Forgot ${name} in the node list only. No access was revoked: the node did not join by invitation, and can ` +
+    "reconnect until you replace the credentials that it uses.";
 }
 
 /** Returns why forgetting the node would be ineffective or unsafe, or undefined if it can be forgotten. */
