@@ -122,7 +122,7 @@ export class ClusterBroker {
  * A broker always accepts its own key, so that must not be its node's, which can be revoked. Earlier versions gave it a
  * copy of the first node's key. The copy stays, because clients may have been configured with its path.
  */
-async function chooseCredentialsFile({ path }: ClusterPlanStore, nodeKey: string): Promise<string> {
+export async function chooseCredentialsFile({ path }: ClusterPlanStore, nodeKey: string): Promise<string> {
   const { credentials } = getBrokerFiles(path);
   const isCopy = existsSync(credentials) && await loadOrCreatePublicKey(credentials) === nodeKey;
   return isCopy ? join(path, "broker-credentials") : credentials;
