@@ -2,7 +2,7 @@
 import { existsSync } from "node:fs";
 import { stat } from "node:fs/promises";
 import { dirname, resolve } from "node:path";
-import { platform } from "node:process";
+import process, { platform } from "node:process";
 import { type EffectiveConfig, nameAsGiven, type Origin, secretOrigins } from "../config/effective.ts";
 import { type Flags, loadConfig } from "../config/load.ts";
 import { parseHostPort } from "../config/value_parsers.ts";
@@ -15,8 +15,8 @@ import { readText } from "../runtime/files.ts";
 import { resolveDatabasePaths } from "../state/database_paths.ts";
 import { loadBackup } from "./parts.ts";
 
-/** The permission bits that let the group or other users read a file. */
-const READABLE_BY_OTHERS = 0o044;
+const READABLE_BY_GROUP = 0o040;
+const READABLE_BY_ALL = 0o004;
 const SECRET_FILE_OPTIONS = [
   "natsPasswordFile",
   "natsTokenFile",
@@ -181,6 +181,12 @@ async function collectSecurityWarnings(effective: EffectiveConfig, directory: st
 }
 
 async function isReadableByOthers(path: string): Promise<boolean> {
-  const mode = await stat(path).then((found) => found.mode, () => 0);
-  return platform !== "win32" && (mode & READABLE_BY_OTHERS) !== 0;
+  const found = await stat(path).catch(() => undefined);
+  return platform !== "win32" && found !== undefined && isExposed(found, process.geteuid!());
+}
+
+/** A user that does not own a file needs its group to read it, as with a secret that Kubernetes has mounted. */
+export function isExposed({ mode, uid }: { readonly mode: number; readonly uid: number }, user: number): boolean {
+  const needsGroup = user !== 0 && user !== uid;
+  return (mode & (needsGroup ? READABLE_BY_ALL : READABLE_BY_ALL | READABLE_BY_GROUP)) !== 0;
 }
