@@ -78,6 +78,7 @@ const SOAK_ONLY: Names = [
   "cluster/manifest_full_stop",
   "cluster/manifests",
   "cluster/production",
+  "cluster/replaced_volumes",
   "cluster/seed_rollback",
   "cluster/seed_rollback_early",
   "cluster/take_over",

@@ -182,7 +182,7 @@ async function collectSecurityWarnings(effective: EffectiveConfig, directory: st
 
 async function isReadableByOthers(path: string): Promise<boolean> {
   const found = await stat(path).catch(() => undefined);
-  return platform !== "win32" && found !== undefined && isExposed(found, process.geteuid!());
+  return platform !== "win32" && found !== undefined && isExposed(found, process.geteuid?.() ?? found.uid);
 }
 
 /** A user that does not own a file needs its group to read it, as with a secret that Kubernetes has mounted. */

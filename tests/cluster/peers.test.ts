@@ -1,11 +1,12 @@
 /** Follows a cluster whose nodes all have the same list of peers and the same secret, through the loss of their disks. */
 import assert from "node:assert/strict";
 import { randomBytes } from "node:crypto";
-import { mkdirSync, rmSync, writeFileSync } from "node:fs";
-import { dirname } from "node:path";
+import { mkdirSync, writeFileSync } from "node:fs";
+import { dirname, join } from "node:path";
 import { DatabaseSync } from "node:sqlite";
 import { test } from "node:test";
 import { readFormerNode } from "../../src/state/metadata_backup.ts";
+import { runProbe } from "../../src/state/probes.ts";
 import { waitForReplicas } from "../harness/processes/autocluster.ts";
 import { waitUntil } from "../harness/processes/cluster.ts";
 import { type Program, runProgram, startProgram } from "../harness/runner/process.ts";
@@ -19,8 +20,13 @@ const BUSY_TIMEOUT_MS = 30_000;
 
 class Machine {
   readonly runs: Program[] = [];
+  #disk = 0;
 
-  constructor(readonly path: string, readonly address: string, private readonly flags: readonly string[]) {}
+  constructor(private readonly folder: string, readonly address: string, private readonly flags: readonly string[]) {}
+
+  get path(): string {
+    return join(this.folder, `disk-${this.#disk}`, "app.db");
+  }
 
   get marmot(): Program {
     return this.runs.at(-1)!;
@@ -32,9 +38,9 @@ class Machine {
     this.runs.push(await startProgram([...marmotCommand(), this.path, ...own, ...this.flags]));
   }
 
-  async loseDisk(): Promise<void> {
-    await this.marmot.stop();
-    rmSync(dirname(this.path), { recursive: true, maxRetries: 10 });
+  async loseDisk(how: "stop" | "kill"): Promise<void> {
+    await this.marmot[how]();
+    this.#disk++;
   }
 
   write(sql: string): void {
@@ -73,7 +79,7 @@ test("nodes with one list and one secret form one cluster, rejoin it, and restor
     ...["--peers", addresses.slice(0, 3).join(), "--peer-secret-file", folder.file("secret")],
     ...["--store", folder.file("store"), ...await natsServerFlags()],
   ];
-  const machines = addresses.map((address, index) => new Machine(folder.file(`${index}`, "app.db"), address, flags));
+  const machines = addresses.map((address, index) => new Machine(folder.file(`${index}`), address, flags));
   const [a, b, c, unlisted] = machines as [Machine, Machine, Machine, Machine];
   const listRuns = () => machines.flatMap(({ runs }) => runs);
   stack.defer(async () => void await Promise.all(listRuns().map((run) => run.kill())));
@@ -97,17 +103,20 @@ test("nodes with one list and one secret form one cluster, rejoin it, and restor
   await unlisted.start();
   await unlisted.marmot.waitFor(/the cluster has forgotten this node; joining again/);
   await b.waitForNotes("a,d");
-  await unlisted.loseDisk();
+  await unlisted.loseDisk("stop");
 
-  // The node that created the cluster comes back empty.
+  // The node that created the cluster comes back empty, and is ready only once it has replaced its broker.
   await waitForReplicas(b.path);
-  await a.loseDisk();
+  await a.loseDisk("stop");
   await a.start();
   await a.waitForNotes("a,d");
   assert.equal(listRuns().filter(({ output }) => CREATING.test(output)).length, 1);
+  await waitUntil("the empty node is ready", () => runProbe("readiness", a.path) === undefined);
+  assert.match(a.marmot.output, /embedded broker started/);
 
   await b.run("snapshot");
-  await Promise.all([a, b, c].map((machine) => machine.loseDisk()));
+  // A node that stops after the majority would wait for its backup.
+  await Promise.all([a, b, c].map((machine) => machine.loseDisk("kill")));
   await Promise.all([a, b, c].map((machine) => machine.start()));
   await a.marmot.waitFor(/restored the backup/);
   for (const machine of [a, b, c]) await machine.waitForNotes("a,d");

@@ -54,6 +54,7 @@ test("the fast and integration suites together run every file once, except for s
     "tests/cluster/manifest_full_stop.test.ts",
     "tests/cluster/manifests.test.ts",
     "tests/cluster/production.test.ts",
+    "tests/cluster/replaced_volumes.test.ts",
     "tests/cluster/seed_rollback.test.ts",
     "tests/cluster/seed_rollback_early.test.ts",
     "tests/cluster/take_over.test.ts",
