@@ -11,14 +11,17 @@ import { getExclusionReason } from "../core/table_filter.ts";
 import { runTask } from "../core/task_runner.ts";
 import { awaitsFirstSchema, type DeviceChanges, findDeviceChanges, HISTORY_CHANGE } from "../schema/device_changes.ts";
 import type { SchemaReplicator } from "../schema/replicator.ts";
+import type { ChangeLog } from "../sqlite/changelog/change_log.ts";
 import { HistoryWatch } from "../sqlite/ddl/history_watch.ts";
 import { hasMigrationTool } from "../sqlite/ddl/migration_tables.ts";
 import { transaction } from "../sqlite/driver/connection.ts";
+import type { EntryRange } from "../sqlite/install/migration_entries.ts";
 import { readGaps } from "../sqlite/metadata/capture_gaps.ts";
 import { computeBaseIdLimit, PendingIds } from "../sqlite/metadata/device_ids.ts";
 import { forgetIgnoredVersion, ignoreUserVersion, readMigrationVersion } from "../sqlite/ddl/ignored_version.ts";
+import { OP_INSERT } from "../wire/change.ts";
 import { type ClusterRules, findUnknownParts, MEMBER_RULES_KEY } from "./apply/member_rules.ts";
-import type { HeldState } from "./apply/merged_updates.ts";
+import type { Conversions } from "./apply/merged_updates.ts";
 import type { TableMapping } from "./apply/table_mapping.ts";
 import type { BrokerLink } from "./broker_link.ts";
 import type { Engine } from "./engine.ts";
@@ -56,6 +59,9 @@ export class DeviceHold {
   private readonly condition: Condition;
   private readonly history: HistoryWatch;
   private readonly pendingIds = new WeakMap<TableMapping, PendingIds>();
+  /** The end of each change log when the schema was last accepted. */
+  private readonly acceptedSeqs = new Map<string, number>();
+  private readonly converted = new Map<string, EntryRange>();
   private rules: ClusterRules | undefined;
   private isFollowingRules = false;
   private checkedScans = -1;
@@ -67,16 +73,9 @@ export class DeviceHold {
     this.history = new HistoryWatch(options.db);
   }
 
-  get state(): HeldState | undefined {
-    if (this.options.schema.isReplicated) return undefined;
-    return this.compared?.verdict.kind === "held" ? "holding" : "released";
-  }
-
-  /** True until `state` is known, if pending entries could meet another node's change. */
-  get delaysApply(): boolean {
-    const { schema, engine: { publishers, capture } } = this.options;
-    return !schema.isReplicated && (this.compared?.verdict ?? UNDECIDED) === UNDECIDED &&
-      publishers.some((_, shard) => capture.hasUnread(shard));
+  /** With a replicated schema, the image decides about the conversions instead. */
+  get conversions(): Conversions | undefined {
+    return this.options.schema.isReplicated ? undefined : this.converted;
   }
 
   /** Keeps the fault and `isHolding` current. Throws if the database is locked. */
@@ -89,6 +88,7 @@ export class DeviceHold {
   mayPublish(): boolean {
     const { engine } = this.options;
     const bySchema = this.checkSchema();
+    this.trackConversions(bySchema);
     const hasRestarted = bySchema.kind === "accepted" && engine.holdTables("role", new Set(bySchema.ownTables));
     const verdict = bySchema.kind === "accepted" ? this.checkIds() ?? bySchema : bySchema;
     this.isHolding = verdict.kind !== "accepted";
@@ -117,17 +117,32 @@ export class DeviceHold {
     return this.compared!.verdict;
   }
 
-  /** Ignores the `user_version` for good if it is the only obstacle, and no pending write can be its migration's. */
+  /** Ignores the `user_version` for good if it is the only obstacle, and no pending write can be a conversion. */
   private compareWithoutVersion(): Verdict | undefined {
     const { db, engine } = this.options;
+    const changed = [...engine.mapping.logs].filter(([, log]) => changesRows(log)).map(([name]) => name)
+      .concat(readGaps(db).map(({ table }) => table));
     return engine.writeWithInstalledSchema(() => {
       ignoreUserVersion(db);
       const verdict = this.compareSchema();
-      const logged = [...engine.mapping.logs].filter(([, log]) => log.lowest() !== undefined).map(([name]) => name);
-      const written = [...logged, ...readGaps(db).map(({ table }) => table)];
-      if (verdict.kind === "accepted" && written.every((table) => verdict.ownTables?.includes(table))) return verdict;
+      if (verdict.kind === "accepted" && changed.every((table) => verdict.ownTables?.includes(table))) return verdict;
       forgetIgnoredVersion(db);
     });
+  }
+
+  /** A migration's entries are known only if this process has accepted the schema before it. */
+  private trackConversions({ kind }: Verdict): void {
+    const { acceptedSeqs, converted, options: { engine: { mapping, capture } } } = this;
+    if (kind === "accepted") {
+      converted.clear();
+      for (const name of mapping.logs.keys()) acceptedSeqs.set(name, capture.getScannedSeq(name));
+    } else if (kind === "held") {
+      for (const [name, after] of acceptedSeqs) {
+        const through = mapping.logs.get(name)?.highest() ?? 0;
+        if (through > after) converted.set(name, { after, through });
+      }
+      acceptedSeqs.clear();
+    }
   }
 
   private compareSchema(): Verdict {
@@ -197,6 +212,10 @@ export class DeviceHold {
     void runTask({ name, wakeOn, intervalMs: REGISTRY_POLL_INTERVAL_MS, run }, this.options);
     return undefined;
   }
+}
+
+function changesRows(log: ChangeLog): boolean {
+  return Iterator.from(log.read(0, log.highest(), Number.MAX_SAFE_INTEGER)).some(({ op }) => op !== OP_INSERT);
 }
 
 function holdForSchema(receiver: string, { parts, ownTables }: DeviceChanges, members: "a" | "every"): Verdict {

@@ -71,7 +71,7 @@ export async function runLoop(
 
 /** Scans, publishes and applies, and then does the housekeeping. */
 function replicate(parts: LoopComponents, now: number): number {
-  const { db, link, commits, apply, migrations, housekeeping, lease, deviceHold } = parts;
+  const { db, link, commits, apply, migrations, housekeeping, lease } = parts;
   beginStep(parts, now);
 
   const scanDelayMs = scan(parts, now);
@@ -81,11 +81,7 @@ function replicate(parts: LoopComponents, now: number): number {
     return Math.min(scanDelayMs, commits.isServingRequests(now) ? SERVING_INTERVAL_MS : Infinity);
   }
 
-  const pause = Math.min(
-    scanDelayMs,
-    publish(parts),
-    deviceHold?.delaysApply ? Infinity : apply.step(link.subscribers),
-  );
+  const pause = Math.min(scanDelayMs, publish(parts), apply.step(link.subscribers));
   if (lease.fence.isFenced) return 0;
 
   if (migrations.allows("maintain")) return housekeeping.step(now, pause);

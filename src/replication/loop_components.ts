@@ -231,7 +231,7 @@ export class LoopComponents {
       hasCurrentSchema: () => this.hasCurrentSchema(),
       hasPostponed: (shard) => this.apply.countPostponed(shard) > 0,
       mustHoldChanges: () => this.deviceHold?.mayPublish() === false,
-      getHeldState: () => this.deviceHold?.state,
+      getConversions: () => this.deviceHold?.conversions,
       // Repairs and conflict records carry rows too.
       receives: (shard) => this.link.subscribers[shard]?.stopped.reason === undefined && !this.deviceHold?.isHolding,
       repairsForeignKeys: !this.isReadOnly,

@@ -46,7 +46,7 @@ import { PendingUpdates } from "./pending_updates.ts";
 import { UncapturedWrites } from "./uncaptured_writes.ts";
 import { type PaymentContext, SumPayments } from "./sum_payments.ts";
 import { Sums } from "./sums.ts";
-import type { HeldState } from "./merged_updates.ts";
+import type { Conversions } from "./merged_updates.ts";
 import type { MigrationView } from "./migration_view.ts";
 import { UnusableRowError, UnusableRows, type UnusableRowsOptions } from "./unusable_rows.ts";
 
@@ -75,7 +75,7 @@ export interface ApplierOptions
   readonly onLogged: ((hasYielded: boolean) => void) | undefined;
   /** Returns a priority if pending entries must yield to another node's message. */
   readonly findPriority: (delivery: Delivery) => LeasePriority | undefined;
-  readonly getHeldState?: (() => HeldState | undefined) | undefined;
+  readonly getConversions?: (() => Conversions | undefined) | undefined;
 }
 
 /** Why a transaction changed nothing. */
@@ -617,7 +617,7 @@ export class Applier {
       this.uncaptured,
       this.sums,
       this.isMergeGateOpen(),
-      this.options.getHeldState?.(),
+      this.options.getConversions?.(),
     );
     const write = changeFeed.withRecording(() => {
       if (schemaVersion(db) !== this.mapping.installed.version) return "schema changed";

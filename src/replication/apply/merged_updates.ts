@@ -8,6 +8,8 @@ import { findBoundColumns } from "../../sqlite/catalog/merge_rules.ts";
 import type { Table } from "../../sqlite/catalog/introspect.ts";
 import { isAllZeros } from "../../sqlite/changelog/blob_zeros.ts";
 import { hasMark } from "../../sqlite/changelog/stamp_marks.ts";
+import { fold } from "../../sqlite/driver/quote.ts";
+import type { EntryRange } from "../../sqlite/install/migration_entries.ts";
 import { rejectRowErrors } from "../../sqlite/writer/row_rejection.ts";
 import { isIdenticalValue, type Key, OP_UPDATE, type SqlValue, type Values } from "../../wire/change.ts";
 import { ASSIGN } from "../../wire/patch.ts";
@@ -18,15 +20,13 @@ import type { ChangeOrigin } from "./precedence.ts";
 import type { ExaminedChange } from "./row_lookup.ts";
 import type { LocalTable, WriteTarget } from "./table_mapping.ts";
 
-/**
- * Set on a device with a local schema. It is "holding" while its entries wait for the members to run its migration, and
- * can still have corrections from that time afterwards.
- */
-export type HeldState = "holding" | "released";
+/** The entries that a device's held migration has logged, by folded table name. */
+export type Conversions = ReadonlyMap<string, EntryRange>;
 
 /** The parts of the apply transaction that a merge uses. */
 interface MergeContext {
-  readonly heldState?: HeldState | undefined;
+  /** Set on every device with a local schema, because corrections can outlast the hold. */
+  readonly conversions?: Conversions | undefined;
   readonly isMergeGateOpen: boolean;
   readonly conflictRecorder: ConflictRecorder;
   readonly updates: PendingUpdates;
@@ -86,11 +86,12 @@ export class MergedUpdates {
     const isAssigned = (column: number) =>
       change.patch?.[mapping.carried.valueIndexes[mapping.carried.columns.indexOf(column)]!] === ASSIGN;
     const mayBeOutdated = change.patch === undefined || hasMark(change, "merge");
+    const converted = this.tx.conversions?.get(fold(local.table.name));
     const losers = new Map<number, SqlValue>();
     for (const group of getOrCreate(boundColumns, local.table, () => findBoundColumns(local.table))) {
       const columns = group.filter(differs);
       if (columns.length === 0) continue;
-      let outcome = decideGroup(row.updates, group, columns, remote, mayBeOutdated, this.tx.heldState === "holding");
+      let outcome = decideGroup(row.updates, group, columns, remote, mayBeOutdated, converted);
       if (local.log.maxColumns.includes(group[0]!)) {
         outcome = isAssigned(group[0]!) || local.log.sumColumns.includes(group[0]!) ? "lost" : "ignored";
       }
@@ -134,16 +135,17 @@ export class MergedUpdates {
     const isUnseen = source.kind === "snapshot" ? !source.isSeen : source.kind !== "own" && source.kind !== "parked";
     const setsValues = kind === "insert" || kind === "update" || kind === "patch";
     const hasUpdates = state.pending === "update" || state.pending === "patches";
-    const { heldState } = this.tx;
+    const { conversions } = this.tx;
     if (!isUnseen || !setsValues || !hasUpdates) return undefined;
-    if (local.table.uniques.length === 0 && heldState === undefined) return undefined;
+    if (local.table.uniques.length === 0 && conversions === undefined) return undefined;
     // The lease decides by its own rules.
     if (source.isHolder || source.priority !== undefined) return undefined;
     if (!this.tx.isMergeGateOpen) return undefined;
     const name = `${local.table.name}\n${local.writer.canonicalizeKey(key)}`;
     if (!this.rows.has(name)) {
       const updates = pending.readUpdates(key);
-      if (updates?.some(({ isWhole, isCorrection }) => isWhole || isCorrection || heldState === "holding")) {
+      const isConverted = conversions?.has(fold(local.table.name));
+      if (updates?.some(({ isWhole, isCorrection }) => isWhole || isCorrection || isConverted)) {
         this.rows.set(name, { local, key, updates, taken: new Map() });
       }
     }
@@ -174,7 +176,7 @@ export class MergedUpdates {
  * @param group columns that share constraints, and must therefore come from one node
  * @param columns those of them in which the remote row differs
  * @param mayBeOutdated true for a whole row or a correction, whose values the remote application may not have written
- * @param isHolding true if the updates may be the conversions of a migration that the remote node has yet to run
+ * @param converted the entries of a migration that the remote node has yet to run, and will then repeat
  */
 function decideGroup(
   updates: readonly PendingUpdate[],
@@ -182,7 +184,7 @@ function decideGroup(
   columns: readonly number[],
   remote: Values,
   mayBeOutdated: boolean,
-  isHolding: boolean,
+  converted: EntryRange | undefined,
 ): Outcome {
   const all = updates.filter(({ changed }) => changed.some((column) => group.includes(column)));
   // A correction that follows the application's write has already replaced it.
@@ -192,8 +194,9 @@ function decideGroup(
   const isOld = mayBeOutdated && columns.every((column) => isIdenticalValue(remote[column]!, oldest.before[column]!));
   if (writes.some(({ isCorrection }) => !isCorrection)) {
     if (isOld) return "ignored";
-    // The migration explains one change. A value with several also has an edit.
-    return isHolding && writes.length === 1 ? "taken in doubt" : "lost";
+    const isConversion = converted && writes.length === 1 && oldest.seq > converted.after &&
+      oldest.seq <= converted.through;
+    return isConversion ? "taken in doubt" : "lost";
   }
   // Once this node's whole row is in the stream, other nodes can repeat its outdated values.
   const hasLanded = !updates.some(({ isWhole, seq }) => isWhole && seq < oldest.seq);

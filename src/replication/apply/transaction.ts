@@ -6,7 +6,7 @@ import type { Cursor } from "../../sqlite/metadata/cursors.ts";
 import type { Delivery, LastAccepted } from "../../wire/acceptance.ts";
 import type { ConflictRecorder } from "./conflict_recorder.ts";
 import type { ControlEvent } from "./control_messages.ts";
-import { type HeldState, MergedUpdates } from "./merged_updates.ts";
+import { type Conversions, MergedUpdates } from "./merged_updates.ts";
 import { PendingRows } from "./pending_rows.ts";
 import type { PendingUpdates } from "./pending_updates.ts";
 import type { LocalTable } from "./table_mapping.ts";
@@ -110,7 +110,7 @@ export class ApplyTransaction {
     readonly sums: Sums,
     /** False while a node of the previous release writes. See cluster/merge_gate.ts. */
     readonly isMergeGateOpen = true,
-    readonly heldState?: HeldState,
+    readonly conversions?: Conversions,
   ) {
     this.deleteBatchSize = shardCount > 1 ? SHARDED_DELETE_BATCH_ENTRIES : DELETE_BATCH_ENTRIES;
     conflictRecorder.begin();

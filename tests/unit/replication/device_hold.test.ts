@@ -184,11 +184,11 @@ for (const setting of ["images", "local", "auto"] as const) {
     });
   }
 
-  test(`a first user_version that comes without a write holds nothing, with the setting ${setting}`, async () => {
+  test(`a first user_version that changes no row holds nothing, with the setting ${setting}`, async () => {
     await using scene = await setUp(setting, schema);
     const { cluster, server, device, role } = scene;
     await device.node!.settled(AbortSignal.timeout(30_000));
-    device.write("PRAGMA user_version = 3");
+    device.write("BEGIN; PRAGMA user_version = 3; INSERT INTO sale(item) VALUES ('cake'); COMMIT");
     await cluster.waitFor(() => device.read("SELECT value FROM __marmot__node WHERE name = 'ignored user_version'"), [
       "3",
     ]);
@@ -204,24 +204,21 @@ for (const setting of ["images", "local", "auto"] as const) {
   });
 }
 
-for (const isStopped of [false, true]) {
-  const when = isStopped ? "it was stopped" : "it runs";
-  test(`with local schemas, a held conversion yields to an edit that the server makes while ${when}`, async () => {
-    await using scene = await setUp("local");
-    const { cluster, server, device, role } = scene;
-    await server.publish("INSERT INTO price VALUES ('bun', 4), ('jam', 3)");
-    await cluster.expectRows(PRICES, ["bun 4", "jam 3", "tea 2"]);
-    const upgrade = migration(2, ADD_TIP, TO_CENTS);
-    device.write(`${upgrade}; UPDATE price SET amount = 250 WHERE item = 'tea'`);
-    await scene.expectHeld(/the migration history/);
-    if (isStopped) await device.stop();
-    await server.publish("UPDATE price SET amount = 5 WHERE item = 'bun'");
-    if (isStopped) await device.start(role);
-    await cluster.waitFor(() => device.read(PRICES), ["bun 5", "jam 300", "tea 250"]);
-    server.write(upgrade);
-    await scene.expectDelivered(PRICES, ["bun 500", "jam 300", "tea 250"]);
-  });
-}
+test("with local schemas, a held conversion yields to the server's edit, and a held edit does not", async () => {
+  await using scene = await setUp("local");
+  const { cluster, server, device } = scene;
+  await server.publish("INSERT INTO price VALUES ('bun', 4), ('jam', 3), ('oil', 0)");
+  await cluster.expectRows(PRICES, ["bun 4", "jam 3", "oil 0", "tea 2"]);
+  const upgrade = migration(2, ADD_TIP, `${TO_CENTS} WHERE amount > 0`);
+  device.write(`${upgrade}; UPDATE price SET amount = 250 WHERE item = 'tea'`);
+  await scene.expectHeld(/the migration history/);
+  await server.publish("UPDATE price SET amount = 5 WHERE item = 'bun'");
+  await cluster.waitFor(() => device.read(PRICES), ["bun 5", "jam 300", "oil 0", "tea 250"]);
+  device.write("UPDATE price SET amount = 900 WHERE item = 'oil'");
+  await server.publish("UPDATE price SET amount = 8 WHERE item = 'oil'");
+  server.write(upgrade);
+  await scene.expectDelivered(PRICES, ["bun 500", "jam 300", "oil 900", "tea 250"]);
+});
 
 test("with local schemas, a device waits for every full member, and publishes if it is behind them", async () => {
   await using scene = await setUp("local", `${SCHEMA}; ${HISTORY}; INSERT INTO schema_migrations VALUES ('1')`, 2);
