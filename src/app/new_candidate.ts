@@ -6,7 +6,7 @@ import { formatCommand } from "../core/format.ts";
 import type { StreamReplica } from "../core/change_stream_interface.ts";
 import { runTask, type TaskContext } from "../core/task_runner.ts";
 import type { NatsBroker } from "../nats/jetstream_broker.ts";
-import { computeReplicaCount } from "../nats/replica_count.ts";
+import { CLUSTER_SIZE, computeReplicaCount } from "../nats/replica_count.ts";
 import { readBrokerWait, writeBrokerWait } from "../state/broker_wait.ts";
 import { type BrokerCandidate, type BrokerTopology, readTopology } from "../broker/server/cluster_topology.ts";
 import { GatewayStore } from "../broker/gateway/store.ts";
@@ -16,6 +16,9 @@ import type { LocalBroker } from "../broker/autocluster/local_broker.ts";
 import { hasSameAddresses } from "../broker/autocluster/placement.ts";
 
 const POLL_INTERVAL_MS = 1_000;
+/** The first node usually plans a cluster within a second, but its options can rule that out without a sign of it. */
+const PLANNING_TIMEOUT_MS = 10_000;
+const FORMING_CLUSTER = "this new node waits until three brokers have formed a cluster";
 const CHECKING_BROKERS = "this new node is checking whether the cluster needs its broker";
 const COPYING_STREAMS = "this new node waits until every broker has a copy of the streams";
 
@@ -25,6 +28,8 @@ export interface BrokerState {
   readonly replicas: readonly StreamReplica[];
   /** Undefined unless this node runs a broker. */
   readonly view: ClusterView | undefined;
+  /** The time since this node connected. */
+  readonly waitedMs: number;
 }
 
 /** Starts the wait if the node has never been a candidate. Call it before the node configures its gateway. */
@@ -41,9 +46,9 @@ export async function followBrokerWait(
   { runtime, signal }: TaskContext,
 ): Promise<void> {
   if (readBrokerWait(folder) === undefined) return;
-  const ended = new AbortController();
+  const [ended, start] = [new AbortController(), runtime.clock.now()];
   const run = async () => {
-    const state = await readBrokerState(local, getConnection());
+    const state = await readBrokerState(local, getConnection(), runtime.clock.now() - start);
     const reason = describeBrokerWait(local.describe(), state, dbPath);
     if (signal.aborted) return;
     if (reason !== undefined && reason !== readBrokerWait(folder)) runtime.log.info("not ready yet", { reason });
@@ -54,19 +59,27 @@ export async function followBrokerWait(
   await runTask(task, { runtime, signal: AbortSignal.any([signal, ended.signal]) });
 }
 
-async function readBrokerState({ server }: LocalBroker, { registry, streams }: NatsBroker): Promise<BrokerState> {
+async function readBrokerState(
+  { server }: LocalBroker,
+  { registry, streams }: NatsBroker,
+  waitedMs: number,
+): Promise<BrokerState> {
   const [topology, replicas] = await Promise.all([readTopology(registry), streams[0]!.replicas!()]);
   await using inspector = topology.cluster?.ready ? server && new ClusterInspector(server) : undefined;
-  return { topology, replicas, view: await inspector?.fetchSettledView() };
+  return { topology, replicas, view: await inspector?.fetchSettledView(), waitedMs };
 }
 
 /** Returns why the node `self` must not be ready yet, or undefined if the cluster is as redundant as it is meant to be. */
 export function describeBrokerWait(
   self: BrokerCandidate,
-  { topology: { cluster, servers, single, size }, replicas, view }: BrokerState,
+  { topology, replicas, view, waitedMs }: BrokerState,
   dbPath: string,
 ): string | undefined {
-  if (cluster?.ready !== true || single) return undefined;
+  const { cluster, servers, single, size } = topology;
+  if (single) return undefined;
+  if (cluster === undefined) return waitedMs < PLANNING_TIMEOUT_MS ? describePlanning(self, topology) : undefined;
+  // Until the plan is ready, the other brokers cannot continue without the first one, even if they have its streams.
+  if (!cluster.ready) return FORMING_CLUSTER;
   const findReplica = ({ key }: BrokerCandidate) => replicas.find(({ server }) => server === servers[key]);
   const others = cluster.members.filter((member) => member.key !== self.key && findReplica(member) !== undefined);
   // A leader takes some seconds to miss a broker. If several have this node's addresses, those are a shared name.
@@ -83,4 +96,10 @@ export function describeBrokerWait(
   const isComplete = view !== undefined && view.peers.every((name) => view.running.includes(name)) &&
     isFullyReplicated(view, count);
   return isComplete ? undefined : COPYING_STREAMS;
+}
+
+/** A node counts the candidates only once it is among them, so that the later of two sees both. */
+function describePlanning(self: BrokerCandidate, { offers, obstacle }: BrokerTopology): string | undefined {
+  if (!offers.some(({ key }) => key === self.key)) return CHECKING_BROKERS;
+  return offers.length >= CLUSTER_SIZE - 1 && obstacle === undefined ? FORMING_CLUSTER : undefined;
 }

@@ -14,9 +14,14 @@ interface Situation {
   readonly namesakes?: string;
   /** The state of N's replica of another stream, if N runs a broker. */
   readonly own?: "current" | "behind";
+  readonly offers?: string;
+  readonly isForming?: boolean;
+  readonly waitedMs?: number;
 }
 
-function describeWait({ members = "ABC", holders = members, away = "", namesakes = "", own }: Situation): string {
+function describeWait(situation: Situation): string {
+  const { members = "ABC", holders = members, away = "", namesakes = "", own } = situation;
+  const { offers = "N", isForming = false, waitedMs = 0 } = situation;
   const describe = (key: string) => ({
     key,
     name: key,
@@ -24,8 +29,10 @@ function describeWait({ members = "ABC", holders = members, away = "", namesakes
     authority: "",
   });
   const topology = parseTopology(JSON.stringify({
-    offers: [],
-    cluster: { id: "", digest: "", users: [], ready: members !== "", members: [...members].map(describe) },
+    offers: [...offers].map(describe),
+    cluster: members === ""
+      ? undefined
+      : { id: "", digest: "", users: [], ready: !isForming, members: [...members].map(describe) },
     servers: Object.fromEntries([...members].map((key) => [key, key])),
   }));
   const replicas = [...holders].map((server, index) => ({
@@ -41,13 +48,21 @@ function describeWait({ members = "ABC", holders = members, away = "", namesakes
     running: [...holders],
     streams: [{ name: "registry", leader: "B", replicas: { B: "current", C: "current", N: own } }],
   };
-  return describeBrokerWait(describe("N"), { topology, replicas, view }, "app.db") ?? "ready";
+  return describeBrokerWait(describe("N"), { topology, replicas, view, waitedMs }, "app.db") ?? "ready";
 }
 
 test("a new node is ready if the cluster has one broker, or all of its brokers are complete", () => {
   assert.equal(describeWait({ members: "", holders: "A" }), "ready");
   assert.equal(describeWait({}), "ready");
   assert.equal(describeWait({ namesakes: "ABC" }), "ready");
+});
+
+test("the third node waits until the brokers have formed a cluster, unless the first node plans none", () => {
+  const standalone = { members: "", holders: "A" };
+  assert.match(describeWait({ ...standalone, offers: "B" }), /checking whether/);
+  assert.match(describeWait({ ...standalone, offers: "BN" }), /formed a cluster/);
+  assert.match(describeWait({ members: "ABN", own: "current", isForming: true, waitedMs: 60_000 }), /formed a cluster/);
+  assert.equal(describeWait({ ...standalone, offers: "BN", waitedMs: 60_000 }), "ready");
 });
 
 test("a new node waits for an offline broker, and names the command that replaces it", () => {
