@@ -48,6 +48,7 @@ import { type LastVerified, readVerifyFile } from "./verify_report.ts";
 import { writeFileAtomic } from "../runtime/atomic_file.ts";
 import { isAlone } from "./alone_marker.ts";
 import { BACKUP_STOP_REASONS, type BackupStop, findBackupStop, readBackupFile, type StoreName } from "./backup_file.ts";
+import { readBrokerWait } from "./broker_wait.ts";
 import { readRedundancy, type Redundancy } from "./redundancy_file.ts";
 import { listRemoteOverflows, readOverflowSummary, type RemoteOverflow } from "../sqlite/metadata/overflow_summary.ts";
 import { listCopies, listSetAside } from "./set_aside.ts";
@@ -162,6 +163,8 @@ export interface StatusReport extends Omit<NodeStatus, "id" | "pid" | "onlyReade
   readonly readOnly?: boolean;
   /** Present while Marmot runs and its cluster has no other node. */
   readonly alone?: true;
+  /** Why a running node that has just joined fails its readiness probe, although it replicates. */
+  readonly brokerWait?: string;
   /** Absent unless the node runs and knows the state of its brokers. */
   readonly redundancy?: Redundancy;
   /** The number of entries per table that have not been read back from the stream. */
@@ -348,6 +351,7 @@ function buildReport<T>(
   const backupStop = isCurrent && findBackupStop(backup, last.problems ?? []);
   const redundancy = isCurrent && last.connected && !last.problems?.some(isBrokerOutage) &&
     readRedundancy(place.folder);
+  const brokerWait = isCurrent && readBrokerWait(place.folder);
   return [{
     db: place.dbPath,
     running,
@@ -356,6 +360,7 @@ function buildReport<T>(
     readOnly: stored.readOnly,
     ...isCurrent && isAlone(place.folder) && { alone: true },
     ...redundancy && { redundancy },
+    ...brokerWait && { brokerWait },
     connected: isCurrent && last.connected,
     broker: last?.broker ?? null,
     shards: last === undefined || (starting !== undefined && stored.node === undefined)
@@ -601,6 +606,7 @@ function formatProcessLines(report: StatusReport): string[] {
   return [
     `marmot     ${report.running ? "running" : "not running"}`,
     `broker     ${report.broker ?? "unknown"}${report.running ? ` (${describeConnection(report)})` : ""}`,
+    ...report.brokerWait ? [`unready    ${report.brokerWait}`] : [],
   ];
 }
 

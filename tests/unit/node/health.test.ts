@@ -11,7 +11,8 @@ import { checkHealth } from "../../../src/state/health_check.ts";
 import { type Node, startNode } from "../../../src/node/node.ts";
 import { systemRuntime } from "../../../src/runtime/system_runtime.ts";
 import { confirmProbe, runProbe } from "../../../src/state/probes.ts";
-import { type NodeStatus, readStatus } from "../../../src/state/status.ts";
+import { writeBrokerWait } from "../../../src/state/broker_wait.ts";
+import { formatStatus, type NodeStatus, readStatus } from "../../../src/state/status.ts";
 import { LimitedDisk } from "../../harness/faults/disk.ts";
 import { skipTest } from "../../harness/runner/skip.ts";
 import { createRecordingLog } from "../../harness/doubles/recording_log.ts";
@@ -202,6 +203,14 @@ test("each probe fails only for its own conditions", () =>
     utimesSync(file, old, old);
     assert.deepEqual(listFailingProbes(path), ["readiness", "liveness"]);
     lock.release();
+  }));
+
+test("the status says why a new node is unready", () =>
+  withNode(async ({ folder, path }) => {
+    await until(async () => (await readStatus(path)).connected);
+    writeBrokerWait(folder.file("my.db-marmot"), "a broker is missing");
+    assert.deepEqual(listFailingProbes(path), ["readiness"]);
+    assert.match(formatStatus(await readStatus(path)), /^unready +a broker is missing$/m);
   }));
 
 test("the startup probe does not pass on the status of a process that crashed", () =>
