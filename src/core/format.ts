@@ -1,5 +1,6 @@
 /** Formats counts, sizes, aligned columns, commands and untrusted text for reports that operators read. */
 import { Buffer } from "node:buffer";
+import process from "node:process";
 
 /** How many characters of a node, cluster or invitation ID are shown. */
 export const SHORT_ID_LENGTH = 8;
@@ -44,8 +45,26 @@ export function alignColumns(cells: readonly (readonly string[])[]): string[] {
   return rows.map((row) => row.map((cell, column) => cell.padEnd(widths[column]!)).join("  ").trimEnd());
 }
 
-/** Quotes a word for bash and zsh if necessary, so that a suggested command can be pasted. */
-export function quoteShellWord(word: string): string {
+const IS_WINDOWS = process.platform === "win32";
+
+/** Quotes a word for this system's shells if necessary, so that a suggested command can be pasted. */
+export const quoteShellWord: (word: string) => string = IS_WINDOWS ? quoteWindowsWord : quotePosixWord;
+
+/**
+ * Quotes a word for PowerShell and cmd. They share no escape, so the rare character that needs one gets PowerShell's,
+ * which cmd takes for plain text.
+ */
+export function quoteWindowsWord(word: string): string {
+  if (/^[\w+=:./\\-]+$/.test(word)) return word;
+  const escape = (character: string) => `$([char]${character.charCodeAt(0)})`;
+  // PowerShell takes curly quotes for plain ones, and cmd expands a name between two percent signs.
+  const escaped = word.replace(/["$`\u201c-\u201e]|%(?=[^]*%)/g, escape).replace(CONTROL_CHARACTER, escape);
+  // A program takes a backslash before the closing quote for an escape.
+  return `"${escaped.replace(/\\+$/, "$&$&")}"`;
+}
+
+/** Quotes a word for bash and zsh. */
+function quotePosixWord(word: string): string {
   // zsh expands a word that starts with "=" to the path of a program.
   if (/^(?!=)[\w@%+=:,./-]+$/.test(word)) return word;
   if (escapeLine(word) === word) return `'${word.replaceAll("'", "'\\''")}'`;
@@ -59,6 +78,11 @@ export function formatCommand(command: string, dbPath: string): string {
   // Only a word with a dot or a slash is recognized as a path, and only if it does not look like a flag.
   if (dbPath.startsWith("-")) return formatCommand(command, `./${dbPath}`);
   return `marmot ${command} ${/[./]/.test(dbPath) ? "" : "--db-path "}${quoteShellWord(dbPath)}`;
+}
+
+/** Returns a suggested command that renames a file, and does not silently replace another one. */
+export function formatMoveCommand(from: string, to: string): string {
+  return `${IS_WINDOWS ? "move" : "mv -i"} ${quoteShellWord(from)} ${quoteShellWord(to)}`;
 }
 
 export function formatTime(time: number): string {

@@ -1,6 +1,6 @@
 /** Explains each wait and rejection of `decideStart`, with the way out. */
 import { EXIT, MarmotError } from "../core/errors.ts";
-import { formatCommand, quoteShellWord } from "../core/format.ts";
+import { formatCommand, formatMoveCommand, quoteShellWord } from "../core/format.ts";
 import type { DatabasePaths } from "./database_paths.ts";
 import { readSite } from "./site_file.ts";
 import type { Rejection, Wait } from "./start_decision.ts";
@@ -70,8 +70,8 @@ export function describeReset(folder: string): string {
 }
 
 function describeChoices(dbPath: string): string {
-  const [path, kept] = [dbPath, `${dbPath}.kept`].map(quoteShellWord);
-  return `To take the cluster's rows, stop the application, run \`mv -i ${path} ${kept}\` (likewise for any -wal ` +
+  const [kept, move] = [quoteShellWord(`${dbPath}.kept`), formatMoveCommand(dbPath, `${dbPath}.kept`)];
+  return `To take the cluster's rows, stop the application, run \`${move}\` (likewise for any -wal ` +
     "file), and start Marmot again. To give all nodes this file's rows, do the same, and then run " +
     `\`${formatCommand("import", dbPath)} ${kept}\`. To keep the rows of both, take the cluster's, and then ` +
     `follow "Copy back the rows" in docs/operate/copy-back.md with ${kept}.`;

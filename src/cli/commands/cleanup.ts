@@ -1,5 +1,6 @@
 /** `marmot cleanup`: removes Marmot's tables and triggers from a database. */
 import { existsSync } from "node:fs";
+import process from "node:process";
 import { ClusterPlanStore } from "../../broker/server/cluster_topology.ts";
 import { getBrokerFiles } from "../../broker/server/files.ts";
 import { readMemberFile } from "../../state/membership_file.ts";
@@ -43,11 +44,13 @@ function describeNextSteps({ main, auxiliaries }: CommandContext["site"]): strin
   const paths = [main, ...auxiliaries.filter(({ kind }) => kind === "application").map(({ dbPath }) => dbPath)];
   const folders = paths.filter((path) => existsSync(path)).map((path) => resolveDatabasePaths(path).folder)
     .filter((folder) => existsSync(folder)).map(quoteShellWord).join(" ");
+  // PowerShell and cmd share no command that deletes directories.
+  const removal = process.platform === "win32" ? `delete ${folders}` : `run \`rm -r ${folders}\``;
   return folders === "" ? [] : [
     `Your rows and backups remain, and so does ${folders}, with this node's keys and any embedded broker's history.`,
     "To replicate again, start Marmot with its usual command. A lone node starts afresh. A member rejoins if its rows " +
     "are unchanged, or if all nodes were cleaned and have the same rows.",
-    `To remove Marmot for good, run \`rm -r ${folders}\` once no other node needs this node's broker.`,
+    `To remove Marmot for good, ${removal} once no other node needs this node's broker.`,
     ...describeMembership(resolveDatabasePaths(main).folder),
   ];
 }

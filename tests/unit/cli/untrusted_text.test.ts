@@ -6,7 +6,7 @@ import fc from "fast-check";
 import { readText } from "../../../src/runtime/files.ts";
 import { loadConfig } from "../../../src/config/load.ts";
 import { describeConfig, printConfig } from "../../../src/config/print.ts";
-import { alignColumns, escapeText, joinLines, quoteShellWord } from "../../../src/core/format.ts";
+import { alignColumns, escapeText, joinLines, quoteShellWord, quoteWindowsWord } from "../../../src/core/format.ts";
 import { hasPassword, redactMessage } from "../../../src/core/redaction.ts";
 import { readPem } from "../../../src/nats/credentials.ts";
 import { createLog } from "../../../src/runtime/logger.ts";
@@ -132,6 +132,24 @@ for (const shell of ["bash", "zsh"]) {
     assert.deepEqual(stdout.split("\0").slice(0, -1), words, stderr);
   });
 }
+
+test("on Windows, a word gets the double quotes that PowerShell and cmd share", () => {
+  const words = ["C:\\shop\\app.db", "C:\\Till 1\\app.db", "C:\\Till 1\\", "it's", "a&b", "a,b", "5%", ""];
+  assert.deepEqual(
+    words.map(quoteWindowsWord),
+    ["C:\\shop\\app.db", '"C:\\Till 1\\app.db"', '"C:\\Till 1\\\\"', '"it\'s"', '"a&b"', '"a,b"', '"5%"', '""'],
+  );
+});
+
+test("on Windows, no character of a word can end its quotes or be expanded", () => {
+  const escape = /\$\(\[char\](\d+)\)/g;
+  for (const word of fc.sample(names, SEEDED).map((name) => `\u201d${name}.`)) {
+    const quoted = quoteWindowsWord(word);
+    assert.equal(joinLines([quoted]), quoted);
+    assert.match(quoted.replace(escape, ""), /^"[^"$`%\u201d]*%?[^"$`%\u201d]*"$/);
+    assert.equal(quoted.slice(1, -1).replace(escape, (_, code) => String.fromCharCode(Number(code))), word);
+  }
+});
 
 test("a file that an option names is read only up to a limit", async () => {
   await using folder = await tempFolder();
