@@ -34,6 +34,8 @@ export class UnusedDatabases {
       this.watchers.set(path, this.runtime.openings?.(path));
       return true;
     }
-    return this.watchers.get(path)?.any() || this.runtime.openTransactions?.(path)?.hasConnections?.() === true;
+    // Without a watcher, as outside Linux, a short connection would go unnoticed.
+    return (this.watchers.get(path)?.any() ?? true) ||
+      this.runtime.openTransactions?.(path)?.hasConnections?.() === true;
   }
 }

@@ -1,5 +1,6 @@
 /** Keeps the directories of `--files` equal to their replicated database, by deciding when to capture and to apply. */
 import { join } from "node:path";
+import process from "node:process";
 import { sleepUnlessAborted, untilAborted } from "../../core/async.ts";
 import type { Broker } from "../../core/broker_interface.ts";
 import { errorMessage } from "../../core/errors.ts";
@@ -392,8 +393,9 @@ export class FileSync {
     }
     for (const path of this.uncaptured.listWithCode(TRANSIENT_ERRORS)) this.changes.backlog.set(path, undefined);
     const unwatched = this.warning("cannot watch every directory, so writes are slower");
-    if (this.changes.unwatched.size === 0) unwatched.clear();
-    else unwatched.raise("each write scans directories of --files; on Linux, raise the limits in /proc/sys/fs/inotify");
+    // Other systems always scan, and nobody can change that.
+    if (this.changes.unwatched.size === 0 || process.platform !== "linux") unwatched.clear();
+    else unwatched.raise("each write scans directories of --files; raise the limits in /proc/sys/fs/inotify");
     const incomplete = this.warning("serving without some of the site's uploads");
     const absent = this.broker && await untilAborted(this.backlog.findAbsentUploads(this.broker), this.context.signal);
     if (absent === undefined) incomplete.clear();

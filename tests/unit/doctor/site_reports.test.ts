@@ -103,6 +103,14 @@ test("write requests that only read the database are not suspected of using anot
   assert.deepEqual(counts, [0, 0, 0, 0, 0, 30, 60]);
 });
 
+test("no database counts as unused on a system that cannot see who opens it", async () => {
+  await using folder = await tempFolder();
+  const path = folder.file("app.db");
+  execute(path, "CREATE TABLE account(name)");
+  const unused = new UnusedDatabases([path], { openings: () => undefined, openTransactions: () => undefined });
+  assert.deepEqual([0, 30, 60, 90].map((writes) => unused.countUnexplained(writes)), [0, 0, 0, 0]);
+});
+
 test("the error for a missing database suggests a similar file and --join", async () => {
   await using folder = await tempFolder();
   execute(folder.file("app.db"), "CREATE TABLE account(name)");
