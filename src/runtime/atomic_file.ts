@@ -203,7 +203,8 @@ function isDirectorySyncUnsupported(error: unknown): boolean {
   return process.platform === "win32" || ["EINVAL", "EACCES"].includes(errorCode(error) ?? "");
 }
 
-function syncFile(path: string): void {
+/** Closing a database file would release this process's SQLite locks on it, so never pass one that is open. */
+export function syncFile(path: string): void {
   using file = closeOnExit(openSync(path, SYNC_FLAGS));
   fsyncSync(file.descriptor);
 }

@@ -93,6 +93,8 @@ function connect(path: string, options: ConnectionOptions): DatabaseSync {
     enableDoubleQuotedStringLiterals: true,
     timeout: options.busyTimeoutMs ?? 0,
   });
+  // On macOS, a plain sync leaves the writes in the drive's cache, which can reorder them. Other systems ignore this.
+  db.exec("PRAGMA fullfsync = ON");
   if (options.readOnly) db.exec("PRAGMA query_only = ON");
   placeTemporaryFiles(db, path);
   return db;

@@ -13,6 +13,7 @@ import process from "node:process";
 import { DatabaseSync, type StatementSync } from "node:sqlite";
 import type { WalGuard } from "../../core/database_interface.ts";
 import { unlessFailing } from "../../core/errors.ts";
+import { syncFile } from "../../runtime/atomic_file.ts";
 import { syncFailedError } from "../../runtime/commit_sync.ts";
 import { statQuickly } from "../../runtime/statx.ts";
 
@@ -85,10 +86,11 @@ export class ReaderWalGuard implements WalGuard {
 
   syncWal(): void {
     const reader = this.attach();
-    // Windows cannot sync a read-only descriptor, and does not let anyone delete an open WAL.
-    if (reader === undefined || process.platform === "win32") return;
+    if (reader === undefined) return;
     try {
-      fsyncSync(reader.walDescriptor);
+      // Windows cannot sync a read-only descriptor. Nobody can delete an open WAL there, so the path is reliable.
+      if (process.platform === "win32") syncFile(`${this.path}-wal`);
+      else fsyncSync(reader.walDescriptor);
     } catch (cause) {
       throw syncFailedError(this.path!, cause);
     }

@@ -21,6 +21,12 @@ test("closing a connection releases the memory that its functions reference", ()
   assert.ok(process.memoryUsage().external - before < CONNECTIONS * HELD_BYTES / 2);
 });
 
+test("a connection asks for the syncs that also empty a drive's cache on macOS", () => {
+  const db = openDatabase(":memory:");
+  assert.deepEqual(db.prepare("PRAGMA fullfsync").get(), [1n]);
+  db.close();
+});
+
 test("a function replaces an earlier function with the same name", () => {
   const db = openDatabase(":memory:");
   const prepareCall = () => db.prepare("SELECT answer()");
