@@ -1,9 +1,15 @@
 /**
  * Finds and signals the processes that a command has started. On Linux, these are its descendants and all members of
- * their sessions, except for Marmot's own session. Elsewhere, they are its process group.
+ * their sessions, except for Marmot's own session. On Windows, they are the descendants whose parents still run, and
+ * elsewhere its process group.
  */
+import { spawnSync } from "node:child_process";
+import { join } from "node:path";
 import process from "node:process";
 import { listProcesses, type ProcessEntry, readProcess } from "./process_table.ts";
+import { recoverWorkingDirectory } from "./working_directory.ts";
+
+const TASKKILL_TIMEOUT_MS = 2_000;
 
 /**
  * Kills the tree of the target "$1" with shell builtins, for when Marmot is gone. It first suspends each process, so
@@ -55,8 +61,21 @@ export class ProcessTree {
     this.refresh();
     // Signaling a group also reaches the processes that have started since the search.
     const targets = this.members?.map(({ pid, group, session }) => session === this.self!.session ? pid : -group);
-    return [...new Set(targets ?? [this.target])].map((target) => sendSignal(target, signal)).includes(true);
+    return [...new Set(targets ?? [this.target])].map((target) => signalCommand(target, signal)).includes(true);
   }
+}
+
+/**
+ * Like `sendSignal`, for the process of a user's command. On Windows, a signal ends the process at once, so a shell or
+ * `npm start` could not pass it on. There, it ends the descendants too.
+ */
+export function signalCommand(target: number, signal: NodeJS.Signals | 0): boolean {
+  if (process.platform !== "win32" || signal === 0 || signal === "SIGHUP") return sendSignal(target, signal);
+  recoverWorkingDirectory();
+  // Windows would look for a bare name in the working directory first.
+  const taskkill = join(process.env.SystemRoot ?? "C:\\Windows", "System32", "taskkill.exe");
+  const options = { stdio: "ignore", windowsHide: true, timeout: TASKKILL_TIMEOUT_MS } as const;
+  return spawnSync(taskkill, ["/f", "/t", "/pid", String(target)], options).status === 0 || sendSignal(target, signal);
 }
 
 /** Returns false if the process, or the group with the negated ID, is gone or may not be signaled. */

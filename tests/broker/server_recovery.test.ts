@@ -6,7 +6,7 @@ import process from "node:process";
 import { test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import { getBrokerFiles } from "../../src/broker/server/files.ts";
-import { stopOrphanedServers } from "../../src/broker/server/orphan_processes.ts";
+import { listProcessesWithPs, stopOrphanedServers } from "../../src/broker/server/orphan_processes.ts";
 import { startServer } from "../../src/broker/server/supervisor.ts";
 import { connectAs, eventually, reserveAddress, startEmbedded, WatchedLog } from "../harness/servers/embedded.ts";
 import { natsServerProgram } from "../harness/servers/nats.ts";
@@ -152,6 +152,17 @@ test("stops an orphaned broker before starting another on the same store", async
   );
   await orphan.exited;
   assertRunning(embedded.server.pid);
+});
+
+test("finds an orphaned broker with ps, as on macOS, also if its path has spaces", async () => {
+  await using folder = await tempFolder();
+  const files = getBrokerFiles(folder.file("Application Support"));
+  const startWith = (configuration: string) => startProgram(["sh", "-c", "read line", "-c", configuration]);
+  await using orphan = await startWith(files.configuration);
+  await using bystander = await startWith(`${files.configuration}.other`);
+  await stopOrphanedServers(files, new WatchedLog(), listProcessesWithPs);
+  assert.equal((await orphan.exited).signal, "SIGTERM");
+  assertRunning(bystander.pid);
 });
 
 test("refuses to start if processes cannot be listed and the old broker's process ID is in use", async () => {

@@ -100,7 +100,7 @@ async function listLinuxProcesses(): Promise<ProcessEntry[]> {
   return found;
 }
 
-async function listProcessesWithPs(): Promise<ProcessEntry[]> {
+export async function listProcessesWithPs(): Promise<ProcessEntry[]> {
   recoverWorkingDirectory();
   const { stdout } = await execFileAsync("ps", ["-axww", "-o", "pid=,command="], { maxBuffer: 64 * 1024 * 1024 });
   // Each line consists of a PID and a command.

@@ -7,7 +7,7 @@ import process from "node:process";
 import { EXIT, MarmotError } from "../../core/errors.ts";
 import type { Log } from "../../core/runtime_interface.ts";
 import { rmSync } from "../../runtime/file_entries.ts";
-import { sendSignal } from "../../runtime/process_tree.ts";
+import { signalCommand } from "../../runtime/process_tree.ts";
 import { systemClock } from "../../runtime/system_runtime.ts";
 import { onControlSignal } from "./control_signals.ts";
 import { CAN_GROUP, ProcessGuard, spawnPaused } from "./process_guard.ts";
@@ -155,7 +155,7 @@ export class Application {
     // The signal may end a shell, whose children could then no longer be traced to it.
     this.guard?.tree.refresh();
     // Avoid child.kill(): after it is used to send a signal, Deno does not report the child's exit.
-    sendSignal(this.child!.pid!, name);
+    signalCommand(this.child!.pid!, name);
   }
 }
 

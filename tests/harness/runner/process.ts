@@ -25,6 +25,12 @@ const TEST_ONLY_ENV = {
   MARMOT_NATS_SERVER: undefined,
 };
 
+/** The words that run a command in a mount namespace without /proc. */
+export const WITHOUT_PROC: readonly string[] = [
+  ...["unshare", "--mount", "--map-root-user"],
+  ...["sh", "-c", 'mount -t tmpfs none /proc && exec "$@"', "sh"],
+];
+
 export interface ProgramOptions {
   readonly cwd?: string;
   /** Overrides for the inherited environment. An undefined value removes the variable. */
