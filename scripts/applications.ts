@@ -6,7 +6,7 @@
  * - From PyPI: Django, Alembic, and linters for container files, Python and shell scripts.
  * - From npm: Knex, Drizzle, Sequelize and better-sqlite3, plus Node if the version in PATH is too old.
  * - From its Go module: PocketBase.
- * - From conda-forge, using micromamba: old sqlite3 shells.
+ * - From conda-forge, using micromamba: old sqlite3 shells and Helm.
  *
  * Versions and digests are pinned in tests/applications/.
  */
@@ -121,13 +121,28 @@ export async function ensurePocketBase(log: (line: string) => void): Promise<Ins
 }
 
 /** Installs the sqlite3 shell of one of OLD_SQLITE_VERSIONS. @throws Error if micromamba or the package is unavailable */
-export async function ensureSqlite(version: string, log: (line: string) => void): Promise<Installed> {
-  const pins = fileURLToPath(new URL(`../tests/applications/old_sqlite/${version}.txt`, import.meta.url));
-  const folder = await installOnce(`sqlite-${version}`, [pins], log, async (target) => {
+export function ensureSqlite(version: string, log: (line: string) => void): Promise<Installed> {
+  return ensureCondaPackage(`sqlite-${version}`, `old_sqlite/${version}.txt`, "sqlite3", log);
+}
+
+/** Installs Helm. @throws Error if micromamba or the package is unavailable */
+export function ensureHelm(log: (line: string) => void): Promise<Installed> {
+  return ensureCondaPackage("helm", "helm/conda.txt", "helm", log);
+}
+
+/** @param pinFile the list of packages, relative to tests/applications/ */
+async function ensureCondaPackage(
+  name: string,
+  pinFile: string,
+  program: string,
+  log: (line: string) => void,
+): Promise<Installed> {
+  const pins = fileURLToPath(new URL(`../tests/applications/${pinFile}`, import.meta.url));
+  const folder = await installOnce(name, [pins], log, async (target) => {
     const options = ["--quiet", "--yes", "--override-channels", "--channel", "conda-forge"];
     await runInstaller(["micromamba", "create", ...options, "--prefix", join(target, "env"), "--file", pins]);
   });
-  return { program: join(folder, "env", "bin", "sqlite3"), env: {} };
+  return { program: join(folder, "env", "bin", program), env: {} };
 }
 
 async function readNodeMajorVersion(): Promise<number> {
@@ -195,6 +210,7 @@ if (import.meta.main) {
       await ensureNpm("knex", log),
       await ensureNpm("schema_tools", log),
       await ensurePocketBase(log),
+      await ensureHelm(log),
       ...await Array.fromAsync(OLD_SQLITE_VERSIONS, (version) => ensureSqlite(version, log)),
     ]
   ) {

@@ -5,6 +5,7 @@
 import { join } from "node:path";
 import { execPath } from "node:process";
 import {
+  ensureHelm,
   ensureNpm,
   ensurePocketBase,
   ensurePython,
@@ -47,6 +48,10 @@ export function haveLinters(context: SkippableTest): Promise<Installed | undefin
 /** Returns a linter's output. Throws if it finds a problem. */
 export function runLinter(linters: Installed, name: string, args: readonly string[], cwd: string): Promise<string> {
   return runInstalled({ ...linters, program: join(linters.env.PYTHONPATH!, "bin", name) }, args, { cwd });
+}
+
+export function haveHelm(context: SkippableTest): Promise<Installed | undefined> {
+  return installOrSkip(context, "Helm", () => ensureHelm(() => {}));
 }
 
 /** Provides Node.js with Knex and better-sqlite3. */

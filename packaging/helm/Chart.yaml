@@ -1,0 +1,7 @@
+apiVersion: v2
+name: marmot
+description: Runs an application on several pods, each with a copy of its SQLite database.
+type: application
+version: 0.13.0
+# A sidecar's application needs the `sleep` action before it stops.
+kubeVersion: ">=1.30.0-0"
