@@ -9,7 +9,9 @@
 #     docker compose --file packaging/compose.yaml kill first
 name: marmot
 
-x-proxy: &proxy
+x-options: &options
+  MARMOT_PEERS: first,second,third
+  MARMOT_PEER_SECRET_FILE: /cluster/secret
   MARMOT_PROXY: 0.0.0.0:8080
   MARMOT_PROXY_TARGET: http://127.0.0.1:3000
   # Docker's default networks, which include the load balancer.
@@ -17,7 +19,7 @@ x-proxy: &proxy
 
 x-node: &node
   image: marmot-sample-site
-  # The first service builds the image. It must not be pulled, because a registry's image of that name is unrelated.
+  # The service `secret` builds the image. It must not be pulled, because a registry's image of that name is unrelated.
   pull_policy: never
   restart: unless-stopped
   init: true
@@ -30,66 +32,55 @@ x-node: &node
     - no-new-privileges:true
   # Allows time to finish requests, and to publish and back up the application's last changes before shutdown.
   stop_grace_period: 75s
+  depends_on:
+    secret:
+      condition: service_completed_successfully
 
 services:
-  first:
+  # Generates the secret with which the nodes admit each other, unless it exists, and exits.
+  secret:
     <<: *node
     build:
       context: ..
       dockerfile: packaging/site.Containerfile
     pull_policy: build
-    environment:
-      <<: *proxy
-      MARMOT_ADVERTISE_ADDR: first:4223
-    # Creates the database only once. After the loss of its volume, the node would otherwise serve an empty site.
+    restart: "no"
+    depends_on: {}
     command:
       - sh
       - -c
-      - test -s /cluster/invitation || export MARMOT_CREATE=true; exec marmot serve /data/app.db --files /data/uploads -- python3 /app/tracker.py /data/app.db 3000
+      - umask 077; test -s /cluster/secret || head -c 48 /dev/urandom | base64 > /cluster/secret
+    healthcheck:
+      disable: true
+    volumes:
+      - cluster:/cluster
+
+  first:
+    <<: *node
+    hostname: first
+    environment:
+      <<: *options
+      MARMOT_ADVERTISE_ADDR: first:4223
     volumes:
       - first:/data
       - cluster:/cluster:ro
 
-  # Creates the invitation once and exits. It shares the first node's network to reach that node's gateway.
-  invitation:
-    <<: *node
-    restart: "no"
-    network_mode: service:first
-    depends_on:
-      first:
-        condition: service_healthy
-    command:
-      - sh
-      - -c
-      - test -s /cluster/invitation || marmot invite /data/app.db --uses 2 --expires 365d --address first:4223 > /cluster/invitation
-    healthcheck:
-      disable: true
-    volumes:
-      - first:/data
-      - cluster:/cluster
-
   second:
     <<: *node
+    hostname: second
     environment:
-      <<: *proxy
+      <<: *options
       MARMOT_ADVERTISE_ADDR: second:4223
-      MARMOT_JOIN: /cluster/invitation
-    depends_on:
-      invitation:
-        condition: service_completed_successfully
     volumes:
       - second:/data
       - cluster:/cluster:ro
 
   third:
     <<: *node
+    hostname: third
     environment:
-      <<: *proxy
+      <<: *options
       MARMOT_ADVERTISE_ADDR: third:4223
-      MARMOT_JOIN: /cluster/invitation
-    depends_on:
-      invitation:
-        condition: service_completed_successfully
     volumes:
       - third:/data
       - cluster:/cluster:ro

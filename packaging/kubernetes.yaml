@@ -1,14 +1,12 @@
 # Runs an application with a replicated database in each pod. Marmot is a native sidecar (Kubernetes 1.29 or newer):
 # it starts first to provide the database, and stops last to publish the application's final changes.
 #
-# Replace the registry.example images with your own. The first pod runs the broker. Once it is ready, invite the others:
+# Replace the registry.example images with your own. Then generate the cluster's secret, and apply this file:
 #
-#     kubectl exec app-0 --container marmot -- \
-#       marmot invite /data/app.db --uses 100 --expires 365d --address app-0.app:4223 > invitation
-#     kubectl create secret generic app-invitation --from-file=invitation
+#     openssl rand -hex 32 | kubectl create secret generic app-peers --from-file=secret=/dev/stdin
+#     kubectl apply --filename kubernetes.yaml
 #
-# Until then, the other pods keep restarting. Keep the secret. If the pod that issued it loses its volume, that pod stays
-# unready until you replace the secret; see docs/operate/containers.md.
+# See docs/operate/containers.md, which also describes the Helm chart.
 apiVersion: v1
 kind: Service
 metadata:
@@ -48,7 +46,7 @@ metadata:
 spec:
   serviceName: app
   replicas: 3
-  # After a full stop, the brokers need each other for a majority. Rolling updates still replace one pod at a time.
+  # A new cluster needs an answer from every pod, and the brokers need a majority. Updates still replace one at a time.
   podManagementPolicy: Parallel
   # Gives a restarted broker time to rejoin before a rolling update stops the next one.
   minReadySeconds: 15
@@ -84,17 +82,25 @@ spec:
         - name: marmot
           image: registry.example/marmot:0.13.0
           restartPolicy: Always
-          command: ["sh", "-c"]
-          args:
-            - |
-                case "$HOSTNAME" in
-                  *-0)
-                    # Once there is an invitation, the cluster exists, and an empty volume must not start another.
-                    [ -e /cluster/invitation ] || exec marmot /data/app.db --create
-                    [ ! -d /data/app.db-marmot/nats ] || exec marmot /data/app.db
-                    ;;
-                esac
-                exec marmot /data/app.db --join /cluster/invitation
+          command: ["marmot", "/data/app.db"]
+          env:
+            - name: POD_NAME
+              valueFrom:
+                fieldRef: { fieldPath: metadata.name }
+            - name: NAMESPACE
+              valueFrom:
+                fieldRef: { fieldPath: metadata.namespace }
+            - name: DOMAIN
+              value: app.$(NAMESPACE).svc
+            # An empty pod creates a cluster only if all of these answer that they have none. Add the pods beyond the
+            # third, but never remove one that has a volume.
+            - name: MARMOT_PEERS
+              value: app-0.$(DOMAIN),app-1.$(DOMAIN),app-2.$(DOMAIN),$(DOMAIN)
+            - name: MARMOT_PEER_SECRET_FILE
+              value: /cluster/secret
+            # A pod's address changes at each start, and other pods cannot resolve its bare host name.
+            - name: MARMOT_ADVERTISE_ADDR
+              value: $(POD_NAME).$(DOMAIN):4223
           ports:
             - name: marmot
               containerPort: 4223
@@ -136,7 +142,7 @@ spec:
               mountPath: /data
             - name: temporary
               mountPath: /tmp
-            - name: invitation
+            - name: peers
               mountPath: /cluster
               readOnly: true
       containers:
@@ -155,10 +161,10 @@ spec:
       volumes:
         - name: temporary
           emptyDir: {}
-        - name: invitation
+        - name: peers
           secret:
-            secretName: app-invitation
-            optional: true
+            secretName: app-peers
+            defaultMode: 0440
   volumeClaimTemplates:
     - metadata:
         name: data

@@ -1,8 +1,7 @@
 /** Runs the commands and probes of the Kubernetes and Compose files in the order in which their orchestrators would. */
 import assert from "node:assert/strict";
-import { mkdirSync, rmSync, writeFileSync } from "node:fs";
+import { mkdirSync, readFileSync, rmSync, writeFileSync } from "node:fs";
 import { test } from "node:test";
-import { EXIT } from "../../src/core/errors.ts";
 import { haveLinters } from "../harness/applications/applications.ts";
 import { ContainerHost, readInstruction, readManifest, waitForRows } from "../harness/processes/containers.ts";
 import { readDocument } from "../harness/project/documents.ts";
@@ -11,6 +10,8 @@ import { type Program, startProgram } from "../harness/runner/process.ts";
 import { haveProgram } from "../harness/runner/skip.ts";
 import { replayStatefulSet } from "../harness/processes/statefulset.ts";
 import { type TempFolder, tempFolder } from "../harness/runner/tmp.ts";
+
+const AFTER_SECRET = { secret: { condition: "service_completed_successfully" } };
 
 interface Service {
   readonly build?: unknown;
@@ -43,10 +44,8 @@ test("the Compose services build one image, join and serve the site through the 
       [name, service],
     ) => [name, "build" in service, service.pull_policy, service.depends_on]),
     [
-      ["first", true, "build", undefined],
-      ["invitation", false, "never", { first: { condition: "service_healthy" } }],
-      ["second", false, "never", { invitation: { condition: "service_completed_successfully" } }],
-      ["third", false, "never", { invitation: { condition: "service_completed_successfully" } }],
+      ["secret", true, "build", {}],
+      ...["first", "second", "third"].map((name) => [name, false, "never", AFTER_SECRET]),
       ["balancer", false, undefined, undefined],
     ],
   );
@@ -55,19 +54,19 @@ test("the Compose services build one image, join and serve the site through the 
     ...services[name]!.command ?? readInstruction("CMD"),
   ];
   const start = async (host: ContainerHost, name: string) => {
-    await host.start(commandOf(name));
+    await host.start(commandOf(name), [first, second]);
     await host.waitForProbe(readInstruction("HEALTHCHECK"));
     await host.main!.waitFor("The tracker is listening");
   };
   await using folder = await tempFolder();
-  await using first = await ContainerHost.create(folder, "first", true);
-  await using second = await ContainerHost.create(folder, "second", false);
+  await using first = await ContainerHost.create(folder, "first");
+  await using second = await ContainerHost.create(folder, "second");
 
-  await start(first, "first");
-  await first.run(commandOf("invitation"));
+  await first.run(commandOf("secret"));
+  const secret = readFileSync(folder.file("cluster", "secret"), "utf8");
   // Starting the third service would only repeat this, and then form a broker cluster, which is slow.
-  assert.equal(commandOf("third").join().replace("third", "second"), commandOf("second").join());
-  await start(second, "second");
+  assert.equal(commandOf("third").join().replace("third:", "second:"), commandOf("second").join());
+  await Promise.all([start(first, "first"), start(second, "second")]);
   const address = `127.0.0.1:${await freePort()}`;
   await using _balancer = await startBalancer(folder, address, [first, second]);
   for (const title of ["a", "b", "c", "d"]) {
@@ -80,6 +79,9 @@ test("the Compose services build one image, join and serve the site through the 
   await first.stop();
   rmSync(folder.file("first"), { recursive: true });
   mkdirSync(folder.file("first"));
-  await first.start(commandOf("first"));
-  assert.equal((await first.main!.exited).code, EXIT.database, "a node that lost its volume must not start a new site");
+  await first.run(commandOf("secret"));
+  assert.equal(readFileSync(folder.file("cluster", "secret"), "utf8"), secret);
+  // A node that has lost its volume must not start a new site.
+  await first.start(commandOf("first"), [first, second]);
+  await first.main!.waitFor("a new cluster needs every listed node to answer");
 });

@@ -18,9 +18,13 @@ const BUSY_TIMEOUT_MS = 30_000;
 const PROBE_INTERVAL_MS = 500;
 const YAML_TO_JSON = "import json, sys, yaml; json.dump(list(yaml.safe_load_all(sys.stdin)), sys.stdout)";
 
-/** Parses the documents of a YAML file in packaging/, with the parser that the linters include. */
-export async function readManifest<T>(linters: Installed, name: string): Promise<T[]> {
-  return JSON.parse(await runInstalled(linters, ["-c", YAML_TO_JSON], { input: readDocument(`packaging/${name}`) }));
+/** Parses the documents of a YAML text, with the parser that the linters include. */
+export async function parseYaml<T>(linters: Installed, input: string): Promise<T[]> {
+  return JSON.parse(await runInstalled(linters, ["-c", YAML_TO_JSON], { input }));
+}
+
+export function readManifest<T>(linters: Installed, name: string): Promise<T[]> {
+  return parseYaml(linters, readDocument(`packaging/${name}`));
 }
 
 /** Returns the arguments of an instruction in exec form, for the image of the Compose services. */
@@ -30,8 +34,8 @@ export function readInstruction(name: "HEALTHCHECK" | "CMD"): string[] {
 }
 
 /**
- * A host with its own /data and ports. /cluster is shared by all hosts in the folder, /app is examples/, and a name with
- * the default gateway port stands for this host's gateway.
+ * A host with its own /data and ports. /cluster is shared by all hosts in the folder, /app is examples/, and
+ * MARMOT_ADVERTISE_ADDR and MARMOT_PEERS stand for the gateways of this host and of its peers.
  */
 export class ContainerHost implements AsyncDisposable {
   main: Program | undefined;
@@ -46,22 +50,21 @@ export class ContainerHost implements AsyncDisposable {
     private readonly variables: Record<string, string | undefined>,
   ) {}
 
-  /** @param isFirst whether the host starts with a broker of its own, which needs another port */
-  static async create(folder: TempFolder, name: string, isFirst: boolean): Promise<ContainerHost> {
+  static async create(folder: TempFolder, name: string): Promise<ContainerHost> {
     for (const directory of [name, "cluster", "bin"]) mkdirSync(folder.file(directory), { recursive: true });
     const command = marmotCommand().map((word) => `'${word}'`).join(" ");
     writeFileSync(folder.file("bin", "marmot"), `#!/bin/sh\nexec ${command} "$@"\n`, { mode: 0o755 });
     return new ContainerHost(folder, name, `127.0.0.1:${await freePort()}`, await freePort(), {
-      HOSTNAME: name,
       PATH: folder.file("bin") + delimiter + env.PATH,
       MARMOT_BROKER_ADDR: `127.0.0.1:${await freePort()}`,
-      MARMOT_LISTEN: isFirst ? `127.0.0.1:${await freePort()}` : undefined,
       MARMOT_NATS_SERVER: (await natsServerFlags())[1],
     });
   }
 
-  async start(command: readonly string[]): Promise<void> {
-    this.main = await startProgram(this.translate(command), { env: this.variables });
+  async start(command: readonly string[], peers: readonly ContainerHost[]): Promise<void> {
+    const gateways = peers.map(({ variables }) => variables.MARMOT_BROKER_ADDR).join();
+    const words = command.map((word) => word.replace(/(?<=^MARMOT_PEERS=).*/, gateways));
+    this.main = await startProgram(this.translate(words), { env: this.variables });
   }
 
   /** Runs a command that must succeed, and returns its output. */
@@ -114,7 +117,7 @@ export class ContainerHost implements AsyncDisposable {
       word.replace(/\b3000\b/g, String(this.applicationPort)).replace("0.0.0.0:8080", this.proxyAddress)
         .replace(/(?<!\S)\/app\//g, `${PROJECT}examples/`)
         .replace(/\/(data|cluster)\//g, (_, volume) => `${this.folder.file(volume === "data" ? this.name : volume)}/`)
-        .replace(/[\w.-]+:4223\b/g, this.variables.MARMOT_BROKER_ADDR!)
+        .replace(/(?<=^MARMOT_ADVERTISE_ADDR=).*/, this.variables.MARMOT_BROKER_ADDR!)
     );
     // `env` searches the PATH of the container.
     return ["env", ...words];

@@ -1,14 +1,18 @@
 /** Replays the commands and probes of packaging/kubernetes.yaml through a full stop and a rollout with a migration. */
+import { randomUUID } from "node:crypto";
+import { writeFileSync } from "node:fs";
 import { haveLinters } from "../applications/applications.ts";
 import { waitUntil } from "./cluster.ts";
 import { ContainerHost, readManifest, waitForRows } from "./containers.ts";
-import { readDocument } from "../project/documents.ts";
 import type { SkippableTest } from "../runner/skip.ts";
 import { tempFolder } from "../runner/tmp.ts";
 
 const PROBES = ["startupProbe", "readinessProbe", "livenessProbe"] as const;
 
-type Sidecar = Record<"command" | "args", string[]> & Record<typeof PROBES[number], { exec: { command: string[] } }>;
+interface Sidecar extends Record<typeof PROBES[number], { exec: { command: string[] } }> {
+  readonly command: string[];
+  readonly env: { name: string; value?: string }[];
+}
 
 interface Resource {
   readonly kind: string;
@@ -24,22 +28,24 @@ export async function replayStatefulSet(context: SkippableTest, replicas: 2 | 3)
   const probe = async (pod: ContainerHost) => {
     for (const name of PROBES) await pod.waitForProbe(sidecar[name].exec.command);
   };
+  const options = sidecar.env.filter(({ name }) => name.startsWith("MARMOT_")).map(({ name, value }) =>
+    `${name}=${value}`
+  );
   const start = async (pod: ContainerHost) => {
-    await pod.start([...sidecar.command, ...sidecar.args]);
+    // Only with local schemas do changes wait for a pod's own migration.
+    await pod.start([...options, "MARMOT_SCHEMA=local", ...sidecar.command], pods);
     await probe(pod);
   };
   await using folder = await tempFolder();
-  await using first = await ContainerHost.create(folder, "app-0", true);
-  await using second = await ContainerHost.create(folder, "app-1", false);
-  await using third = await ContainerHost.create(folder, "app-2", false);
+  await using first = await ContainerHost.create(folder, "app-0");
+  await using second = await ContainerHost.create(folder, "app-1");
+  await using third = await ContainerHost.create(folder, "app-2");
   const pods = [first, second, third].slice(0, replicas);
 
-  await start(first);
-  await first.createTable();
-  const [invite] = /marmot invite .*(?= > invitation)/.exec(readDocument("packaging/kubernetes.yaml"))!;
-  await first.run(["sh", "-c", `${invite} > /cluster/invitation`]);
-  await Promise.all(pods.slice(1).map(start));
+  writeFileSync(folder.file("cluster", "secret"), randomUUID(), { mode: 0o600 });
+  await Promise.all(pods.map(start));
   if (replicas === 3) await first.main!.waitFor("broker cluster formed");
+  await Promise.all(pods.map((pod) => pod.createTable()));
 
   // A pod must become ready without a usable broker, in case the others are created only after it.
   for (const pod of pods.toReversed()) await pod.stop();
