@@ -37,11 +37,21 @@ jobs:
         with:
           go-version: "1.26"
           cache: false
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          init-shell: none
+
+      # The runner has Docker, kind, kubectl and Helm.
+      - name: Create a Kubernetes cluster
+        if: inputs.release && matrix.shard == 1
+        run: sudo env "PATH=$PATH" kind create cluster --wait 5m
 
       # Root installs packages, and runs the tests that switch users, mount file systems or create networks.
       - name: Check
         run: >-
-          sudo env "PATH=$PATH" .ci/run --shard ${{ matrix.shard }}/${{ strategy.job-total }}
+          sudo env "PATH=$PATH" TEST_DOCKER_HOST=unix:///var/run/docker.sock TEST_KUBE_CONTEXT=kind-kind
+          TEST_IMAGE_LOADER='kind load image-archive /dev/stdin'
+          .ci/run --shard ${{ matrix.shard }}/${{ strategy.job-total }}
           ${{ inputs.release && '--release' || github.event_name == 'schedule' && '--soak' || '' }}
 
       - uses: actions/upload-artifact@v4

@@ -19,7 +19,11 @@ const NETWORK = `marmot-rehearsal-${process.pid}`;
 const HIERARCHIES = `$(awk '$3 == "cgroup2" || $4 ~ /name=systemd/ { print $2 }' /proc/mounts)`;
 const COMMAND_TIMEOUT_MS = 600_000;
 
-async function runChecked(command: readonly string[], input = "", timeoutMs = COMMAND_TIMEOUT_MS): Promise<string> {
+export async function runChecked(
+  command: readonly string[],
+  input = "",
+  timeoutMs = COMMAND_TIMEOUT_MS,
+): Promise<string> {
   const { code, stdout, stderr } = await runProgram(command, { input, timeoutMs });
   if (code !== 0) throw new Error(`${command.at(-1)} exited with ${code}:\n${stdout}${stderr}`);
   return stdout.trimEnd();

@@ -11,14 +11,19 @@ from threading import Event, Lock, Thread
 
 VISITORS = 3
 PAUSE_SECONDS = 0.3
+# The address of a deleted pod does not refuse connections.
+CONNECT_TIMEOUT_SECONDS = 10
+RESPONSE_TIMEOUT_SECONDS = 90
 stopped, printing = Event(), Lock()
 
 
 def request(method: str, path: str, body: "str | None" = None) -> None:
     scheme, address = sys.argv[1].split("://")
-    connection = (HTTPSConnection if scheme == "https" else HTTPConnection)(address, timeout=90)
+    connection = (HTTPSConnection if scheme == "https" else HTTPConnection)(address, timeout=CONNECT_TIMEOUT_SECONDS)
     start = time.monotonic()
     try:
+        connection.connect()
+        connection.sock.settimeout(RESPONSE_TIMEOUT_SECONDS)
         connection.request(method, path, body)
         response = connection.getresponse()
         status, text = response.status, response.read().decode().strip()

@@ -18,7 +18,7 @@ export class Traffic {
   private readonly failedSteps: string[] = [];
 
   /** @param command runs traffic.py */
-  constructor(private readonly machine: BootedMachine, private readonly command: string) {}
+  constructor(private readonly machine: Pick<BootedMachine, "shell">, private readonly command: string) {}
 
   /** Writes must succeed before and after the step, and a planned one must fail no request. */
   async during(kind: "planned" | "unplanned", name: string, step: () => Promise<unknown>): Promise<void> {
@@ -47,8 +47,18 @@ export class Traffic {
    */
   async checkCopy(run: (script: string) => Promise<string>, condition = HAS_UPLOAD): Promise<void> {
     const query = `SELECT '#' || number || ' ' || title FROM issue WHERE ${condition}`;
-    const stored = new Set((await run(`sqlite3 -cmd '.timeout 20000' app.db "${query}"`)).split("\n"));
-    assert.deepEqual(this.confirmed.filter((issue) => !stored.has(issue)), [], "confirmed issues or files are missing");
+    const stored = await run(`sqlite3 -cmd '.timeout 20000' app.db "${query}"`);
+    assert.deepEqual(this.listMissing(stored), [], "confirmed issues or files are missing");
+  }
+
+  get confirmedCount(): number {
+    return this.confirmed.length;
+  }
+
+  /** Returns the confirmed issues that are not among these lines. */
+  listMissing(lines: string): string[] {
+    const stored = new Set(lines.split("\n"));
+    return this.confirmed.filter((issue) => !stored.has(issue));
   }
 
   checkPlannedSteps(): void {
