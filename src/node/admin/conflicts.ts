@@ -123,7 +123,11 @@ export async function restoreConflict(
 }
 
 /** Restores several conflicts in order, in one transaction. If any of them fails, nothing is written. */
-export function restoreConflicts(dbPath: string, ids: readonly string[], { force = false } = {}): Promise<string[]> {
+export function restoreConflicts(
+  dbPath: string,
+  ids: readonly string[],
+  { force = false }: { force?: boolean } = {},
+): Promise<string[]> {
   return Promise.resolve(changeConflictLog(dbPath, (db, overflow) => {
     const conflicts = requireConflicts(db, overflow, ids, "restore");
     return recordLoggedWrites(db, () => conflicts.map((conflict) => restoreOne(db, conflict, force)));
