@@ -19,7 +19,9 @@ const MAX_RECORDS_PER_NODE = 10;
 const MAX_TEXT_LENGTH = 1_000;
 
 /** The faults that a node never lists for itself. The codes appear in JSON output and metrics, and must not change. */
-export const REFUSAL_ADVICE: Readonly<Record<"duplicate_identity" | "node_refused", Advice & { remedy(): string }>> = {
+export type RefusalCode = "duplicate_identity" | "node_refused";
+
+export const REFUSAL_ADVICE: Readonly<Record<RefusalCode, Advice & { remedy(): string }>> = {
   duplicate_identity: {
     title: () => "Two machines have the identity of one node",
     consequence: "They cannot replicate at the same time, and some writes may be only on one of them.",
@@ -36,7 +38,7 @@ export const REFUSAL_ADVICE: Readonly<Record<"duplicate_identity" | "node_refuse
 
 export interface RecordedFault extends Omit<Fault, "code"> {
   /** A newer version can record other codes. */
-  readonly code: Fault["code"] | keyof typeof REFUSAL_ADVICE;
+  readonly code: Fault["code"] | RefusalCode;
   /** The operand with which `marmot forget` clears the fault. */
   readonly id: string;
 }

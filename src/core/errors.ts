@@ -120,3 +120,8 @@ export function unlessMissing(error: unknown): undefined {
   if (errorCode(error) !== "ENOENT") throw error;
   return undefined;
 }
+
+/** @param option the flag with its value */
+export function invalidOptionError(option: string, reason: string): MarmotError {
+  return new MarmotError(`Cannot use ${option}: ${reason}.`, EXIT.usage);
+}

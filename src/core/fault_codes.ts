@@ -15,6 +15,30 @@ export interface Advice {
   readonly disablesNode?: true;
 }
 
+export type FaultCode =
+  | "site_failing"
+  | "disk_full"
+  | "broker_down"
+  | "incomplete_site"
+  | "replication_blocked"
+  | "history_forked"
+  | "changes_set_aside"
+  | "changes_held"
+  | "incomplete_tables"
+  | "schema_rejected"
+  | "verification_unanswered"
+  | "missing_uploads"
+  | "open_database"
+  | "backup_failing"
+  | "backup_stale"
+  | "broker_offline"
+  | "single_broker"
+  | "unlisted_database"
+  | "unused_database"
+  | "differing_patterns"
+  | "apply_delay"
+  | "degraded";
+
 export const FAULT_ERRORS = {
   site_failing: {
     title: () => "The proxy is rejecting requests",
@@ -114,7 +138,7 @@ export const FAULT_ERRORS = {
         command("nodes")
       }`,
   },
-} as const satisfies Record<string, Advice>;
+} as const satisfies Partial<Record<FaultCode, Advice>>;
 
 export const FAULT_WARNINGS = {
   broker_offline: {
@@ -163,8 +187,6 @@ export const FAULT_WARNINGS = {
     consequence: "Replication continues.",
     remedy: () => "Correct the cause above. Marmot's log has the details.",
   },
-} as const satisfies Record<string, Advice>;
-
-export type FaultCode = keyof typeof FAULT_ERRORS | keyof typeof FAULT_WARNINGS;
+} as const satisfies Partial<Record<FaultCode, Advice>>;
 
 export const FAULT_ADVICE: Record<FaultCode, Advice> = { ...FAULT_ERRORS, ...FAULT_WARNINGS };

@@ -111,22 +111,22 @@ export interface CommitSync {
 
 /** The system services that a node uses. */
 export interface Runtime {
-  /** Receives what a step of the start is waiting for, and undefined once it continues. */
+  /** Receives what a step of the start is waiting for, and undefined once it continues. @internal */
   readonly onWait?: (reason: string | undefined) => void;
-  /** Lets the simulator inject faults into the connection of a migration's job. */
+  /** Lets the simulator inject faults into the connection of a migration's job. @internal */
   readonly wrapConnection?: (db: Database, job: { readonly name: string; readonly input: unknown }) => Database;
   readonly clock: Clock;
   readonly random: Random;
   readonly log: Log;
   /** Watches a database and its journal files for writes. */
   watch(dbPath: string): Watcher;
-  /** Serves a request file. Absent on a simulated machine, which has no other processes. */
+  /** Serves a request file. Absent on a simulated machine, which has no other processes. @internal */
   answerRequests?(path: string, answer: () => void, onError: (error: unknown) => void, signal: AbortSignal): void;
-  /** Absent if every commit is durable at once, as on a simulated machine that cannot lose power. */
+  /** Absent if every commit is durable at once, as on a simulated machine that cannot lose power. @internal */
   createCommitSync?(dbPath: string): CommitSync;
-  /** Absent, or returns undefined, if the platform cannot detect open transactions. */
+  /** Absent, or returns undefined, if the platform cannot detect open transactions. @internal */
   openTransactions?(dbPath: string): OpenTransactions | undefined;
-  /** Absent, or returns undefined, if the platform cannot detect file opens. */
+  /** Absent, or returns undefined, if the platform cannot detect file opens. @internal */
   openings?(path: string, writableOnly?: boolean): FileOpenWatcher | undefined;
 }
 

@@ -49,10 +49,16 @@ export async function getSitePosition(nodes: readonly Node[], signal: AbortSigna
 
 /**
  * Waits until all earlier local commits have been published, and returns the node's position.
+ * @param failsFast whether to give up soon while the broker is unreachable
  * @throws MarmotError (failure) if the signal is aborted first
  */
-export async function getPositionAfterWrites(node: Node, signal: AbortSignal): Promise<string> {
-  const limit = node.status().connected ? signal : AbortSignal.any([signal, AbortSignal.timeout(BLOCKED_TIMEOUT_MS)]);
+export async function getPositionAfterWrites(
+  node: Node,
+  signal: AbortSignal,
+  { failsFast = true } = {},
+): Promise<string> {
+  const isBlocked = failsFast && !node.status().connected;
+  const limit = isBlocked ? AbortSignal.any([signal, AbortSignal.timeout(BLOCKED_TIMEOUT_MS)]) : signal;
   try {
     await node.settled(limit);
   } catch (error) {
@@ -72,10 +78,16 @@ export async function waitUntilSiteReached(nodes: readonly Node[], text: string,
 
 /**
  * Waits until the node has reached a position and has no parked changes.
+ * @param failsFast whether to give up soon while the broker is unreachable or changes are parked
  * @throws MarmotError (usage) if `text` is not a position in this cluster, or (failure) if the wait is aborted or times
  * out
  */
-export async function waitUntilReached(node: Node, text: string, signal: AbortSignal): Promise<void> {
+export async function waitUntilReached(
+  node: Node,
+  text: string,
+  signal: AbortSignal,
+  { failsFast = true } = {},
+): Promise<void> {
   const target = parsePosition(text);
   const waiters = waitersByNode.get(node) ?? new PositionWaiters(node);
   waitersByNode.set(node, waiters);
@@ -84,7 +96,8 @@ export async function waitUntilReached(node: Node, text: string, signal: AbortSi
     const { connected, parked: [firstParked] } = status;
     const current = getCurrentPosition(node, status);
     if (isReached(current, target) && firstParked === undefined) return;
-    const shouldGiveUp = (!connected || firstParked !== undefined) && performance.now() - start >= BLOCKED_TIMEOUT_MS;
+    const isBlocked = !connected || firstParked !== undefined;
+    const shouldGiveUp = failsFast && isBlocked && performance.now() - start >= BLOCKED_TIMEOUT_MS;
     if (!signal.aborted && !shouldGiveUp) continue;
     throw waitFailedError(
       firstParked === undefined

@@ -30,8 +30,8 @@ export const DEFAULTS = {
   shards: DEFAULT_SHARDS as number,
 } as const;
 
-/** A running node. */
-export interface Node {
+/** What the library's `Node` takes unchanged from the running node. */
+export interface NodeBase {
   /** The node ID: 32 hexadecimal digits, generated once and stored in the database. */
   readonly id: string;
   readonly dbPath: string;
@@ -43,10 +43,6 @@ export interface Node {
    * reuse a result that is a few seconds old, which suits frequent callers.
    */
   nodes(options?: { readonly recent?: boolean }): Promise<readonly ListedNode[]>;
-  /** Resolves when everything committed before the call has been published and read back from the stream. */
-  settled(signal?: AbortSignal): Promise<void>;
-  /** See `waitUntilInSync`. */
-  inSync(signal: AbortSignal): Promise<void>;
   /**
    * Yields the transactions received from other nodes, in order and once each, until the node stops. To resume after a
    * restart, pass the ID of the last processed transaction as `since`.
@@ -62,15 +58,23 @@ export interface Node {
     action: (lost: AbortSignal) => T | Promise<T>,
     options?: { readonly signal?: AbortSignal },
   ): Promise<T>;
+  /** Publishes pending changes if the broker is reachable, then releases all resources. */
+  stop(): Promise<void>;
+  /** Resolves if the node fails permanently, for example because another process is using its node ID. */
+  readonly failed: Promise<MarmotError>;
+}
+
+/** A running node. */
+export interface Node extends NodeBase {
+  /** Resolves when everything committed before the call has been published and read back from the stream. */
+  settled(signal?: AbortSignal): Promise<void>;
+  /** See `waitUntilInSync`. */
+  inSync(signal: AbortSignal): Promise<void>;
   readonly writeLease: WriteLease;
   /** See `ConflictRecorder.contestedRows`. */
   readonly contestedRows: ReadonlyMap<string, number>;
   /** The problems that `status` reports. */
   readonly problems: Problems;
-  /** Publishes pending changes if the broker is reachable, then releases all resources. */
-  stop(): Promise<void>;
-  /** Resolves if the node fails permanently, for example because another process is using its node ID. */
-  readonly failed: Promise<MarmotError>;
 }
 
 /** Options for a node. The defaults match the command line: all tables, one shard, and no optional flags. */
@@ -86,15 +90,18 @@ export interface NodeOptions extends Partial<ReplicationSettings> {
   readonly shards?: number;
   /** Whether Marmot adds AUTOINCREMENT where IDs could collide. The first node sets it. Defaults to "automatic". */
   readonly ids?: IdMode | undefined;
-  /** Like `ids`, but an existing cluster with another mode causes no warning. */
+  /** Like `ids`, but an existing cluster with another mode causes no warning. @internal */
   readonly defaultIds?: IdMode | undefined;
-  /** True if the application writes under the lease, so that a new cluster can give its rows consecutive IDs. */
+  /**
+   * True if the application writes under the lease, so that a new cluster can give its rows consecutive IDs.
+   * @internal
+   */
   readonly usesLease?: boolean | undefined;
   /** The number of row IDs in a block, which must be even. The first node sets it for the cluster. */
   readonly idBlock?: number | undefined;
   /** Whether schema changes are replicated. The first node sets it for the cluster. See `chooseSchemaSetting`. */
   readonly schema?: SchemaMode | undefined;
-  /** Like `schema`, but an existing cluster with another mode causes no warning. */
+  /** Like `schema`, but an existing cluster with another mode causes no warning. @internal */
   readonly defaultSchema?: SchemaSetting | undefined;
   /** Whether an update replicates its changed columns or its whole row. The first node sets it for the cluster. */
   readonly merge?: MergeMode | undefined;

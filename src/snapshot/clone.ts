@@ -77,16 +77,21 @@ export interface CloneOptions {
   /**
    * Requests an ID partition from the cluster, so that an application can write to the clone before Marmot starts on
    * it. If this is omitted or returns undefined, the clone gets a partition when Marmot first starts.
+   * @internal
    */
   readonly lane?: () => Promise<PartitionAssignment | undefined>;
   /**
    * Marks the clone as an intermediate file, such as the input to a snapshot. It need not survive a power failure, and
    * it is rebuilt without deleted data if SQLite can do so without blocking writers.
+   * @internal
    */
   readonly isStep?: boolean;
-  /** Fail instead of waiting for a source that has stopped replicating. A node's own tasks wait. */
+  /** Fail instead of waiting for a source that has stopped replicating. A node's own tasks wait. @internal */
   readonly failsIfBlocked?: boolean | undefined;
-  /** A copy of the source's pages that becomes the clone, and the source's schema version when it was made. */
+  /**
+   * A copy of the source's pages that becomes the clone, and the source's schema version when it was made.
+   * @internal
+   */
   readonly pages?: { readonly path: string; readonly version: number };
 }
 

@@ -6,13 +6,15 @@ import { DatabaseSync } from "node:sqlite";
 import { test } from "node:test";
 import { pathToFileURL } from "node:url";
 import { join } from "node:path";
-import { type MarmotError, startNode, type StartOptions } from "../../mod.ts";
-import { freePort, natsServerFlags, startNatsServer } from "../harness/servers/nats.ts";
+import { cleanUp, EXIT, type MarmotError, startNode, type StartOptions } from "../../mod.ts";
+import { assertLibraryRunsCluster } from "../harness/applications/library_cluster.ts";
+import { freePort, natsServerFlags, natsServerProgram, startNatsServer } from "../harness/servers/nats.ts";
 import { runProgram, startProgram } from "../harness/runner/process.ts";
 import { marmotCommand, PROJECT, scriptCommand } from "../harness/runner/runtime.ts";
 import { type TempFolder, tempFolder } from "../harness/runner/tmp.ts";
 
-const LIBRARY = JSON.stringify(pathToFileURL(join(PROJECT, "mod.ts")).href);
+const LIBRARY_URL = pathToFileURL(join(PROJECT, "mod.ts")).href;
+const LIBRARY = JSON.stringify(LIBRARY_URL);
 
 async function run(command: readonly string[], folder: TempFolder): Promise<string> {
   const { code, stdout, stderr } = await runProgram(command, { cwd: folder.path });
@@ -68,6 +70,40 @@ test("an embedded node joins by invitation, serves health checks and waits until
   );
   assert.equal(printed, "first\n2\nok\nunreachable");
   assert.deepEqual(readNoteBodies(folder.file("app.db")), ["first", "second"]);
+});
+
+test("a program invites a node, adds up a column, waits for positions and disposes of its nodes", async () => {
+  await using folder = await tempFolder();
+  const [run, natsServer] = [scriptCommand("mod.ts").slice(0, -1), await natsServerProgram()];
+  await assertLibraryRunsCluster({ run, cwd: folder.path, name: "app", library: LIBRARY_URL, natsServer });
+});
+
+test("a node explains a second start, invalid arguments and an edited copy, and its stop ends a wait", async () => {
+  await using folder = await tempFolder();
+  const brokerAddr = `127.0.0.1:${await freePort()}`;
+  const options = { dbPath: folder.file("app.db"), brokerAddr, natsServer: await natsServerProgram() };
+  await using node = await startNode(options);
+  await assert.rejects(startNode(options), { exitCode: EXIT.conflict, message: /this process already runs a node/ });
+  using db = new DatabaseSync(options.dbPath, { timeout: 60_000 });
+  db.exec("CREATE TABLE notes(id TEXT PRIMARY KEY, body TEXT)");
+  await assert.rejects(node.declareSum("notes", "body"), /Cannot use sum for notes\.body: its type cannot store/);
+  await assert.rejects(node.invite({ uses: 0 }), /Cannot use uses 0: expected a positive integer/);
+
+  const copy = folder.file("copy.db");
+  db.prepare("VACUUM INTO ?").run(copy);
+  using edited = new DatabaseSync(copy);
+  edited.exec("INSERT INTO notes VALUES ('a', 'edited')");
+  assert.throws(() => cleanUp({ dbPath: copy, force: false }), /is a copy of a node's database.* use --force/);
+  await cleanUp({ dbPath: copy, force: true });
+  assert.deepEqual(readNoteBodies(copy), ["edited"]);
+
+  const future = (await node.position()).replace(/\d+$/, "1000000");
+  await assert.rejects(node.waitFor(future, { signal: AbortSignal.abort() }), /Gave up waiting: this node is at/);
+  const waiting = assert.rejects(node.waitFor(future), /Gave up waiting/);
+  await node.stop();
+  await waiting;
+  await using restarted = await startNode(options);
+  assert.equal(restarted.id, node.id);
 });
 
 test("a program written for the first release runs unchanged", async () => {

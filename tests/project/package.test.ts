@@ -7,6 +7,7 @@ import { DatabaseSync } from "node:sqlite";
 import { test } from "node:test";
 import { VERSION } from "../../src/core/version.ts";
 import { loadDashboard } from "../../src/http/dashboard.ts";
+import { assertLibraryRunsCluster } from "../harness/applications/library_cluster.ts";
 import { freePort } from "../harness/servers/nats.ts";
 import { runProgram, startProgram } from "../harness/runner/process.ts";
 import { PROJECT, scriptCommand } from "../harness/runner/runtime.ts";
@@ -23,6 +24,29 @@ db.exec("INSERT INTO notes VALUES ('b', 'second')");
 await node.settled({ on: "all nodes" });
 db.close();
 await node.stop();
+`;
+
+const TYPESCRIPT = "typescript@7.1.2";
+/** Only compiled. It replaces the services that the manual names, and tries options that are not for users. */
+const TYPED_PROGRAM = `import { connectBroker, EXIT, startNode, systemRuntime } from "marmot";
+import type { ListedNode, MergeMode, NodeOptions, SchemaMode, Watcher } from "marmot";
+const watcher: Watcher = { wait: () => Promise.resolve(false), close() {} };
+const [merge, schema]: [MergeMode, SchemaMode] = ["row", "local"];
+const options: NodeOptions = {
+  dbPath: "app.db",
+  connect: () => connectBroker({ urls: ["nats://127.0.0.1:4222"] }, console),
+  runtime: { ...systemRuntime(console), watch: () => watcher },
+};
+const node = await startNode({ ...options, merge, schema, include: ["notes"], maxLockMs: 50 });
+export const nodes: readonly ListedNode[] = await node.nodes({ recent: true });
+export const count: number = await node.withWriteLease(() => 1);
+export const usage: 2 = EXIT.usage;
+// @ts-expect-error
+await startNode({ dbPath: "app.db", usesLease: true });
+// @ts-expect-error
+await startNode({ dbPath: "app.db", defaultIds: "manual" });
+// @ts-expect-error
+node.status().problems?.some(({ code }) => code === "no such code");
 `;
 
 test("the packed files replicate a row in an empty project", async () => {
@@ -52,6 +76,13 @@ test("the packed files replicate a row in an empty project", async () => {
       new RegExp(`^marmot ${VERSION}\\n${toolchain.name} `, "i"),
     );
     await assertReplicates(toolchain, project, env, runCommand);
+    await assertLibraryRunsCluster({ ...toolchain, cwd: project.path, env });
+    if (toolchain.name !== "Node") continue;
+    await runCommand([...toolchain.install, TYPESCRIPT]);
+    await writeFile(project.file("typed.ts"), TYPED_PROGRAM);
+    const tsc = [toolchain.program, "node_modules/.bin/tsc", "--strict", "--module", "nodenext", "--noEmit"];
+    await runCommand([...tsc, "typed.ts"]);
+    await runCommand([...tsc, "--types", "node", "--lib", "esnext", "program.ts", "cluster.ts"]);
   }
   assert.ok((await readdir(project.file("node_modules", "marmot", "docs", "operate"))).includes("recover.md"));
 });

@@ -59,6 +59,9 @@ export function selectDurations(options: StartOptions): Partial<NodeOptions> {
   );
 }
 
+/** The flags of commands that the methods of `Node` take under the same name. */
+const METHOD_OPTION_NAMES = ["uses", "expires", "address", "role", "sum"];
+
 /** Matches flags and variables. Whole `marmot` commands match first, so that their flags are left unchanged. */
 const FLAG_PATTERN = /`marmot [^`]*`|^marmot .*$|the variable MARMOT_(\w+)|--(no-)?([a-z][a-z-]*)/gm;
 
@@ -68,7 +71,7 @@ export function translateFlags(text: string): string {
     FLAG_PATTERN,
     (found, variable: string | undefined, no: string | undefined, flag: string | undefined) => {
       const option = OPTIONS.find((option) => option.flag === (flag ?? variable?.toLowerCase().replaceAll("_", "-")));
-      if (option === undefined) return found;
+      if (option === undefined) return METHOD_OPTION_NAMES.find((name) => name === flag) ?? found;
       return option.kind === "flag" ? `${option.key}: ${no === undefined}` : option.key;
     },
   );

@@ -1,14 +1,11 @@
 /** Implements the library's `startNode`, which runs a node inside the calling process. */
 import { existsSync } from "node:fs";
-import type { Broker } from "../../core/broker_interface.ts";
 import { STDERR, writeStdio } from "../../runtime/stdio.ts";
 import { resolveHttpOptions } from "../resolve_config.ts";
 import { type StartedNode, startFromConfig, startFromOptions } from "../start.ts";
 import { EXIT, MarmotError } from "../../core/errors.ts";
 import { type HttpServer, startHttp } from "../../http/server.ts";
 import { createLog } from "../../runtime/logger.ts";
-import type { Node as PlainNode } from "../../node/options.ts";
-import { describeLaggingNodes } from "../../cluster/node_directory.ts";
 import type { Log, Runtime } from "../../core/runtime_interface.ts";
 import { systemRuntime } from "../../runtime/system_runtime.ts";
 import {
@@ -18,31 +15,13 @@ import {
   translateLog,
   validateOptionNames,
 } from "./options_to_config.ts";
+import { resolveDatabasePaths } from "../../state/database_paths.ts";
+import type { Node } from "./node_interface.ts";
 import type { StartOptions } from "./options.ts";
+import { createPublicNode } from "./public_node.ts";
 
-/** Each poll queries every node. */
-const POLL_INTERVAL_MS = 100;
-
-/** The options of `Node.settled`. */
-export interface Settling {
-  /**
-   * What to wait for. With "this node", the default, the writes have been ordered in the stream, so every node will
-   * eventually apply them. With "all nodes", every node has applied them.
-   */
-  readonly on?: "this node" | "all nodes";
-  /** Aborts the wait. The promise then rejects with an error that describes what is still outstanding. */
-  readonly signal?: AbortSignal;
-}
-
-/** A running node. */
-export interface Node extends Omit<PlainNode, "settled" | "inSync" | "writeLease" | "contestedRows" | "problems"> {
-  /**
-   * Resolves once all transactions committed before the call have been published and read back from the stream.
-   * With `{ on: "all nodes" }`, it also waits until every node has applied them. This includes stopped nodes, so the
-   * wait lasts until they return.
-   */
-  settled(until?: AbortSignal | Settling): Promise<void>;
-}
+/** The key of the databases on which this process runs a node. They are global, because a hot reload resets modules. */
+const DATABASES_IN_USE = Symbol.for("marmot.databasesInUse");
 
 /**
  * Starts a node that replicates a database, as in `await startNode({ dbPath: "app.db" })`. Start one node per database,
@@ -51,16 +30,23 @@ export interface Node extends Omit<PlainNode, "settled" | "inSync" | "writeLease
  */
 export async function startNode(options: StartOptions): Promise<Node> {
   let http: HttpServer | undefined;
+  let unregister: (() => void) | undefined;
+  const release = async () => {
+    unregister?.();
+    unregister = undefined;
+    await http?.close();
+  };
   try {
     validateOptionNames(options);
     requireFilePath(options.dbPath);
+    unregister = registerDatabase(options.dbPath);
     const runtime = options.runtime ?? systemRuntime(translateLog(options.log ?? createStderrLog()));
     http = await startHttpIfConfigured(options);
     const started = await start(options, runtime);
     http?.attachNode(started);
-    return createPublicNode(started, runtime, http);
+    return createPublicNode(started, options, runtime, release);
   } catch (error) {
-    await http?.close();
+    await release();
     throw translateError(error);
   }
 }
@@ -70,6 +56,21 @@ function requireFilePath(dbPath: string): void {
   if (!/^(:memory:$|file:)/.test(dbPath) || existsSync(dbPath)) return;
   const remedy = "Set dbPath to the path of a database file, not to a URI or an in-memory database.";
   throw new MarmotError(`Cannot replicate ${JSON.stringify(dbPath)}: it is not a path. ${remedy}`, EXIT.usage);
+}
+
+/** Without this check, the node's lock would report another process. Returns the function that ends the registration. */
+function registerDatabase(path: string): () => void {
+  const { dbPath } = resolveDatabasePaths(path);
+  const inUse = (globalThis as { [DATABASES_IN_USE]?: Set<string> })[DATABASES_IN_USE] ??= new Set();
+  if (inUse.has(dbPath)) {
+    throw new MarmotError(
+      `Cannot start on ${dbPath}: this process already runs a node on it. Use that node, or await its stop() first. ` +
+        "To keep a node across hot reloads, store it in globalThis.",
+      EXIT.conflict,
+    );
+  }
+  inUse.add(dbPath);
+  return () => void inUse.delete(dbPath);
 }
 
 /** Starts the HTTP server if one is configured. As with the CLI, it responds while the node is still starting. */
@@ -93,47 +94,4 @@ function start(options: StartOptions, runtime: Runtime): Promise<StartedNode> {
     runtime,
     signal: options.signal ?? new AbortController().signal,
   });
-}
-
-function createPublicNode({ node, broker, close }: StartedNode, runtime: Runtime, http: HttpServer | undefined): Node {
-  return {
-    // The ID changes if the database file is replaced.
-    get id() {
-      return node.id;
-    },
-    dbPath: node.dbPath,
-    failed: node.failed,
-    status: () => node.status(),
-    cursors: () => node.cursors(),
-    nodes: (options) => node.nodes(options),
-    changes: (options) => node.changes(options),
-    withWriteLease: (action, options) => node.withWriteLease(action, options),
-    stop: () => node.stop().finally(close).finally(() => http?.close()),
-    settled: async (until = {}) => {
-      const { on, signal } = until instanceof AbortSignal ? { on: undefined, signal: until } : until;
-      await node.settled(signal);
-      const sequences = node.status().shards.map(({ cursor }) => cursor);
-      if (on === "all nodes") await waitForAllNodes(node.dbPath, () => broker()!, sequences, runtime, signal);
-    },
-  };
-}
-
-/** Waits until every node has applied each shard up to the given sequence number. */
-async function waitForAllNodes(
-  dbPath: string,
-  broker: () => Broker,
-  sequences: readonly number[],
-  runtime: Runtime,
-  signal = new AbortController().signal,
-): Promise<void> {
-  let behind: readonly string[] = [];
-  try {
-    do {
-      behind = await describeLaggingNodes(broker(), sequences, runtime, signal, dbPath);
-      if (behind.length > 0) await runtime.clock.sleep(POLL_INTERVAL_MS, signal);
-    } while (behind.length > 0);
-  } catch (cause) {
-    if (!signal.aborted || behind.length === 0) throw cause;
-    throw new MarmotError(`Not all nodes have applied the changes: ${behind.join("; ")}.`, EXIT.failure, { cause });
-  }
 }

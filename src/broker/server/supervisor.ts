@@ -75,7 +75,7 @@ export interface ServerOptions {
   readonly program?: string | undefined;
   /** The client address (--listen). Defaults to 127.0.0.1:4222, or to a free port that later starts reuse. */
   readonly listen?: HostPort | undefined;
-  /** The port to try without `listen`. Defaults to the one that is stored in `folder`. */
+  /** The port to try without `listen`. Defaults to the one that is stored in `folder`. @internal */
   readonly previousPort?: number | undefined;
   readonly cluster?: ClusterOptions | undefined;
   readonly leaf?: LeafOptions | undefined;
@@ -83,11 +83,14 @@ export interface ServerOptions {
   readonly leafListen?: HostPort | undefined;
   /** The certificate for `listen`, `cluster` and `leafListen`. The default client address does not use TLS. */
   readonly tls?: CertificateFiles | undefined;
-  /** The file of the broker's own key, which it always accepts. Defaults to the one in `folder`. */
+  /** The file of the broker's own key, which it always accepts. Defaults to the one in `folder`. @internal */
   readonly credentialsFile?: string | undefined;
-  /** Returns the public nkeys to accept in addition to the broker's own. Defaults to the gateway's members. */
+  /**
+   * Returns the public nkeys to accept in addition to the broker's own. Defaults to the gateway's members.
+   * @internal
+   */
   readonly users?: (() => readonly string[]) | undefined;
-  /** Reloads the server through its system account instead of with SIGHUP. Defaults to true on Windows. */
+  /** Reloads the server through its system account instead of with SIGHUP. Defaults to true on Windows. @internal */
   readonly reloadsByRequest?: boolean | undefined;
   /** Cancels the start, which can take a long time. Use `stop` for a server that has started. */
   readonly signal?: AbortSignal | undefined;
@@ -99,6 +102,7 @@ export interface EmbeddedServer extends InspectorTarget {
   /** The file that contains the clients' nkey user seed. */
   readonly credentialsFile: string;
   readonly version: string;
+  /** @internal */
   readonly certificate?: BrokerCertificate | undefined;
   /** The process ID, or undefined while the server is down. */
   readonly pid: number | undefined;

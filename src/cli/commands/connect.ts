@@ -19,6 +19,7 @@ import { connectServer } from "../../app/broker_provider.ts";
 import { readJoinInfo } from "../../app/join_info.ts";
 import { buildMemberFlags } from "../../app/join_by_invitation.ts";
 import { omitOwnGateway } from "../../app/known_gateways.ts";
+import type { OperationContext } from "../../app/operation_context.ts";
 import { readConfig } from "../../app/resolve_config.ts";
 import { readNodeSecret } from "../../app/saved_settings.ts";
 import type { CommandContext } from "./context.ts";
@@ -144,6 +145,17 @@ export async function withBroker<T>(
   const broker = await requireBroker(context, connectTimeoutMs);
   await using _connection = disconnectOnExit(broker);
   return await action(broker);
+}
+
+export function toOperationContext(context: CommandContext): OperationContext {
+  return {
+    dbPath: context.dbPath,
+    runtime: context.runtime,
+    get signal() {
+      return context.signal;
+    },
+    withBroker: (action) => withBroker(context, action),
+  };
 }
 
 /** Like `withBroker`, but the caller closes the connection. */

@@ -1,5 +1,5 @@
 /** Parses times on the command line, and warns if a backup does not reach the requested time. */
-import { invalidOptionError } from "./usage_errors.ts";
+import { invalidOptionError } from "../../core/errors.ts";
 import { parseDuration } from "../../config/value_parsers.ts";
 
 /** A date with an optional time and offset, in the formats that `date`, SQLite and Marmot print. */

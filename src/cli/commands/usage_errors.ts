@@ -2,18 +2,13 @@
 import type { CommanderError, Option } from "commander";
 import { OPTIONS } from "../../config/options.ts";
 import { didYouMean, suggest } from "../../config/suggest.ts";
-import { EXIT, MarmotError } from "../../core/errors.ts";
+import { EXIT, invalidOptionError, MarmotError } from "../../core/errors.ts";
 import { quoteShellWord } from "../../core/format.ts";
 import { isInvitation, redactValue } from "../../core/redaction.ts";
 import { describeGoOption } from "../../config/go_options.ts";
 
 export function usageError(message: string): MarmotError {
   return new MarmotError(message, EXIT.usage);
-}
-
-/** @param option the flag with its value */
-export function invalidOptionError(option: string, reason: string): MarmotError {
-  return usageError(`Cannot use ${option}: ${reason}.`);
 }
 
 export function exclusiveOptionsError(flag: string, other: string): MarmotError {

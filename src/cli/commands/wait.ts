@@ -1,6 +1,6 @@
 /** `marmot wait`: waits until one node's writes are published, or visible on another node or on all nodes. */
 import { parseDuration } from "../../config/value_parsers.ts";
-import { MarmotError } from "../../core/errors.ts";
+import { invalidOptionError, MarmotError } from "../../core/errors.ts";
 import { findHeldChanges } from "../../core/problems.ts";
 import { retryBroker } from "../../core/retry.ts";
 import { FileCommitSync } from "../../runtime/commit_sync.ts";
@@ -12,7 +12,6 @@ import { describeLaggingNodes } from "../../cluster/node_directory.ts";
 import { withBroker } from "./connect.ts";
 import { type CommandContext, withDatabasePath } from "./context.ts";
 import type { Report } from "./output.ts";
-import { invalidOptionError } from "./usage_errors.ts";
 
 const DEFAULT_TIMEOUT_MS = 30_000;
 /** Each poll queries every node. */

@@ -21,6 +21,7 @@ import { isInMigration } from "../../sqlite/metadata/pending_migration.ts";
 import { readEffectiveFilter } from "../../sqlite/metadata/backup_metadata.ts";
 import { recordCleanup, wasCleaned } from "../../state/cleanup_record.ts";
 import { backupPath } from "../../state/metadata_backup.ts";
+import { describeTables } from "../../state/start_facts.ts";
 import { prepareDataVersion } from "../../sqlite/driver/pragmas.ts";
 import { restoreDeclaredKeys } from "../../sqlite/catalog/autoincrement.ts";
 import { listGoChangeLogs } from "../../sqlite/changelog/go_change_log.ts";
@@ -140,11 +141,19 @@ export function requirePublished(db: Database, dbPath: string): void {
   if (pending.length === 0) return;
   const tables = pending.map(({ table, entries }) => `${table} ${entries}`).join(", ");
   const remedy = goLogs.length > 0
-    ? "Run the Go Marmot until it has published them"
-    : "Run Marmot until `marmot status` shows no pending changes";
+    ? "Run the Go Marmot until it has published them, or use --force."
+    : describePublication(db, findDatabase(dbPath, false));
   throw new MarmotError(
-    `Cannot clean up ${dbPath}: changes that have not been replicated would be lost (${tables}). ` +
-      `${remedy}, or use --force.`,
+    `Cannot clean up ${dbPath}: changes that have not been replicated would be lost (${tables}). ${remedy}`,
     EXIT.refused,
   );
+}
+
+/** Marmot does not start on a file that is separated from its node's data directory, so it cannot publish from there. */
+function describePublication(db: Database, place: NodePlace): string {
+  if (describeTables(db, place) === "own") {
+    return "Run Marmot until `marmot status` shows no pending changes, or use --force.";
+  }
+  return "The file is a copy of a node's database, or was moved without its data directory. For a copy, use --force, " +
+    `which keeps its rows. Otherwise, move that directory to ${place.folder}, and run Marmot to publish the changes.`;
 }

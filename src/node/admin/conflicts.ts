@@ -8,8 +8,8 @@ import { SchemaHistory } from "../../sqlite/metadata/schema_history.ts";
 import { withDatabase } from "../../state/data_directory.ts";
 import { transaction } from "../../sqlite/driver/connection.ts";
 import {
-  type Conflict,
   type ConflictFilter,
+  type ConflictKind,
   countDroppedConflicts,
   type LoggedConflict,
   readConflicts,
@@ -34,7 +34,7 @@ export interface ConflictReport {
   /** The time of the conflict, in ISO 8601 format. */
   readonly time: string;
   readonly table: string;
-  readonly kind: Conflict["kind"];
+  readonly kind: ConflictKind;
   readonly winner: ConflictSide;
   readonly loser: ConflictSide;
   /** The columns of the table's key. */
