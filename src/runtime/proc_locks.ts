@@ -59,7 +59,7 @@ class ProcLocks implements FileLocks {
     const inode = String(fstatSync(descriptor, { bigint: true }).ino);
     const overlaps = (lock: Lock) =>
       lock.inode === inode && lock.start < range.start + range.length && lock.end >= range.start;
-    if (scope === "anybody" && readLocks(`/proc/self/fdinfo/${descriptor}`)?.some(overlaps)) return true;
+    if (scope === "anybody" && mayHoldOwnLock(inode, overlaps)) return true;
     const known = this.holders.get(inode);
     const holders = known ?? new Map<string, string | undefined>();
     this.holders.set(inode, holders);
@@ -91,7 +91,7 @@ class ProcLocks implements FileLocks {
     for (const { pid, inode } of this.allLocks) {
       const holders = this.holders.get(inode);
       if (holders === undefined || holders.has(pid) || Number(pid) === process.pid) continue;
-      holders.set(pid, findFdinfoPath(pid, inode));
+      holders.set(pid, listFdinfoPaths(pid, inode)?.[0]);
     }
   }
 }
@@ -110,13 +110,17 @@ function readLocks(path: string): Lock[] | undefined {
   }
 }
 
-/** Returns the fdinfo path of a process's descriptor for an inode, or undefined if it cannot be determined. */
-function findFdinfoPath(pid: string, inode: string): string | undefined {
-  return unlessFailing(() => {
-    const descriptor = readdirSync(`/proc/${pid}/fd`).find((name) => {
+/** An fdinfo file lists only the locks that were taken through its descriptor, so SQLite's descriptors are needed. */
+function mayHoldOwnLock(inode: string, overlaps: (lock: Lock) => boolean): boolean {
+  return listFdinfoPaths("self", inode)?.some((path) => readLocks(path)?.some(overlaps)) ?? true;
+}
+
+/** Returns the fdinfo paths of a process's descriptors for an inode, or undefined if they cannot be determined. */
+function listFdinfoPaths(pid: string, inode: string): string[] | undefined {
+  return unlessFailing(() =>
+    readdirSync(`/proc/${pid}/fd`).filter((name) => {
       const found = statSync(`/proc/${pid}/fd/${name}`, { bigint: true, throwIfNoEntry: false });
       return String(found?.ino) === inode;
-    });
-    return descriptor === undefined ? undefined : `/proc/${pid}/fdinfo/${descriptor}`;
-  });
+    }).map((name) => `/proc/${pid}/fdinfo/${name}`)
+  );
 }

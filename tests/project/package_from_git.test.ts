@@ -14,7 +14,7 @@ test("the package installs from a Git URL, compiled by npm and as source by Bun,
   const [toolchain] = await listToolchains();
   const { install, marmot } = toolchain!;
   await using project = await tempFolder();
-  await writeFile(project.file("package.json"), "{}");
+  await writeFile(project.file("package.json"), `{ "type": "module" }`);
   const options = { cwd: project.path, env: createEnvironment(toolchain!, project), timeoutMs: INSTALL_TIMEOUT_MS };
   // This installs the last commit, not the working tree.
   const installed = await runProgram([...install, `git+${pathToFileURL(PROJECT).href.replace(/\/$/, "")}`], options);

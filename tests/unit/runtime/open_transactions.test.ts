@@ -42,6 +42,20 @@ test("the /proc fallback used on Node detects the same readers once it has found
   });
 });
 
+test("the /proc fallback keeps this process's locks on one database when it inspects another", async (context) => {
+  if (!requireLinux(context)) return;
+  await using folder = await tempFolder();
+  const createDetector = createDetectorFactory(createProcLocks());
+  const first = openWithDetector(folder.file("first.db"), createDetector);
+  const second = openWithDetector(folder.file("second.db"), createDetector);
+  first.own.exec("BEGIN IMMEDIATE");
+  for (const { others } of [first, second]) others.hasConnections!();
+  await using app = await App.start(folder.file("first.db"));
+  await app.run("PRAGMA busy_timeout = 0");
+  await assert.rejects(app.run("INSERT INTO t VALUES (2)"), /locked/);
+  for (const { own } of [first, second]) own.close();
+});
+
 async function assertDetectsReaders(
   createDetector: typeof openTransactions,
   discoverProcess: (app: App, others: OpenTransactions) => Promise<void> = () => Promise.resolve(),
