@@ -3,22 +3,28 @@
  *
  *     deno task build [--runtime deno|bun] [--target NAME] [--archive]
  *
- * The output is dist/marmot. --runtime bun adds "-bun" to the name, and cross builds add "-NAME". Without --runtime or
- * DENORT_BIN, the script uses Bun if Deno cannot download its runtime, and keeps the name. It also writes licence
- * notices and a bill of materials, and records the build in dist/manifest.json. --archive additionally creates the
- * release archive.
+ * The output is dist/marmot. --runtime bun adds "-bun" to the name, and cross builds add "-NAME". A native executable
+ * must pass packaging/check.mjs. Without --runtime, the script uses Bun if Deno cannot download its runtime or its
+ * executable fails, and keeps the name. It also writes licence notices and a bill of materials, and records the build
+ * in dist/manifest.json. --archive additionally creates the release archive.
  */
-import { copyFile, mkdir, readFile, writeFile } from "node:fs/promises";
-import { join } from "node:path";
+import { copyFile, mkdir, readFile, rename, rm, writeFile } from "node:fs/promises";
+import { basename, join } from "node:path";
 import process from "node:process";
 import { fileURLToPath } from "node:url";
 import { parseArgs } from "node:util";
-import { constants, zstdCompressSync } from "node:zlib";
 import { VERSION } from "../src/core/version.ts";
-import { NATS_SERVER_VERSION } from "../src/broker/server/find_binary.ts";
 import { writeArchive } from "./build/archive.ts";
 import { listArchiveContents } from "./build/archive_contents.ts";
-import { buildWithFallback, compile, findCompilerRuntime } from "./build/compile.ts";
+import { runCheck } from "./build/check.ts";
+import {
+  buildWithFallback,
+  compile,
+  type EmbeddedAssets,
+  findCompilerRuntime,
+  loadAssets,
+  type Runtime,
+} from "./build/compile.ts";
 import { listComponents } from "./build/contents.ts";
 import { readGoBuildInfo } from "./build/go_build_info.ts";
 import { checkExecutable } from "./build/inspect.ts";
@@ -33,7 +39,6 @@ import { findTarget, isNative, type RuntimeName, type Target } from "./build/tar
 import { pinnedNatsServer } from "./nats_server.ts";
 
 const DIST = "dist";
-const ZSTD_LEVEL = 9;
 const MEGABYTE = 1_000_000;
 
 const print = (line: string) => void process.stdout.write(`${line}\n`);
@@ -44,29 +49,19 @@ async function main(): Promise<void> {
   });
   process.chdir(fileURLToPath(new URL("..", import.meta.url)));
   const target = findTarget(values.target);
-  const chosen = parseRuntimeName(values.runtime ?? (process.env.DENORT_BIN ? "deno" : undefined));
+  const chosen = parseRuntimeName(values.runtime);
   await mkdir(DIST, { recursive: true });
   const natsServer = await pinnedNatsServer(target, print);
-  const { size, sha256 } = await describeArtifact(natsServer);
-  const natsServerBytes = await readFile(natsServer);
-  const info = readGoBuildInfo(natsServerBytes);
+  const { size } = await describeArtifact(natsServer);
+  const info = readGoBuildInfo(await readFile(natsServer));
   if (info === undefined) throw new Error(`Cannot build: ${natsServer} is not a Go executable.`);
 
   const nameParts = ["marmot", ...(chosen === "bun" ? ["bun"] : []), ...(isNative(target) ? [] : [target.name])];
   const stem = join(DIST, nameParts.join("-"));
   const output = target.platform === "win32" ? `${stem}.exe` : stem;
-  const record = { version: NATS_SERVER_VERSION, sha256 };
-  const compressedNatsServer = zstdCompressSync(natsServerBytes, {
-    params: { [constants.ZSTD_c_compressionLevel]: ZSTD_LEVEL },
-  });
-  const staging = join(DIST, ".build", nameParts.join("-"));
-  const runtime = await buildWithFallback(chosen, async (name) => {
-    const compiler = await findCompilerRuntime(name);
-    await compile(compiler, target, { compressedNatsServer, natsServerRecord: record }, staging, output);
-    return compiler;
-  }, print);
+  const assets = await loadAssets(natsServer);
+  const runtime = await buildWithFallback(chosen, (name) => buildExecutable(name, target, assets, output), print);
   const { name } = runtime;
-  checkExecutable(await readFile(output), target, compressedNatsServer, record);
 
   const components = await listComponents(runtime, info);
   const executable = await describeArtifact(output);
@@ -78,12 +73,38 @@ async function main(): Promise<void> {
     target: target.name,
     runtime: { name, version: runtime.version },
     sqlite: runtime.sqlite,
-    natsServer: { ...record, go: info.go, size },
+    natsServer: { ...assets.natsServerRecord, go: info.go, size },
     ...(archive === undefined ? {} : { archive }),
     contents: components.map(({ text: _, ...component }) => component),
   });
   for (const file of archive === undefined ? [executable] : [executable, archive]) {
     printArtifact(file, `${name} ${runtime.version}`);
+  }
+}
+
+/** Compiles and checks an executable. One that fails does not replace `output`. */
+async function buildExecutable(
+  name: RuntimeName,
+  target: Target,
+  assets: EmbeddedAssets,
+  output: string,
+): Promise<Runtime> {
+  const runtime = await findCompilerRuntime(name);
+  const staging = join(DIST, ".build", basename(output));
+  const candidate = join(DIST, ".build", `unchecked-${basename(output)}`);
+  try {
+    await compile(runtime, target, assets, staging, candidate);
+    checkExecutable(await readFile(candidate), target, assets.compressedNatsServer, assets.natsServerRecord);
+    print(
+      isNative(target)
+        ? await runCheck(candidate, `${name} ${runtime.version}`)
+        : `The executable was not run, because it is for ${target.name}. To check it there, use the archive's ` +
+          "packaging/check.mjs; see docs/reference/installation.md.",
+    );
+    await rename(candidate, output);
+    return runtime;
+  } finally {
+    await rm(candidate, { force: true });
   }
 }
 

@@ -3,7 +3,7 @@
  * denort (Linux x64 only). It extracts denort from bids-validator-deno (MIT), a PyPI package that was compiled with the
  * same Deno version, by removing the appended payload.
  *
- *     DENORT_BIN=$(deno run --allow-all scripts/denort.ts) deno task build
+ *     DENORT_BIN=$(deno run --allow-all scripts/denort.ts) deno task build --runtime deno
  *
  * Use it only for tests. Releases are built with the pinned Deno and its official runtime. This older runtime has
  * limitations: it cannot start TLS on an established socket, as tls:// addresses and --tls-cert require, and it cannot

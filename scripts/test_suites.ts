@@ -263,6 +263,9 @@ export const EXECUTABLE_TESTS: Readonly<Record<string, Names>> = {
   ],
 };
 
+/** The name of the script that stands in for the executable in test_bundle.ts. */
+export const BUNDLE_PROGRAM = "marmot-bundle";
+
 /** These tests compute continuously. */
 const CPU_BOUND: Names = ["property/"];
 

@@ -1,16 +1,21 @@
 /** Bundles the source and compiles it with Deno or Bun into an executable that embeds nats-server. */
 import { execFile } from "node:child_process";
-import { access, copyFile, mkdir, rename, rm, writeFile } from "node:fs/promises";
+import { createHash } from "node:crypto";
+import { access, copyFile, mkdir, readFile, rename, rm, writeFile } from "node:fs/promises";
 import { dirname, join, resolve } from "node:path";
 import process, { env } from "node:process";
 import { promisify, stripVTControlCharacters } from "node:util";
+import { constants, zstdCompressSync } from "node:zlib";
+import { NATS_SERVER_VERSION } from "../../src/broker/server/find_binary.ts";
 import type { ThreadName } from "../../src/runtime/threads.ts";
 import { BUN_VERSION, bunProgram } from "../test_runtimes.ts";
 import { bundleInChunks } from "./bundle.ts";
+import { FailedCheckError } from "./check.ts";
 import { isNative, type RuntimeName, type Target } from "./targets.ts";
 
 const COMPILE_TIMEOUT_MS = 600_000;
 const OUTPUT_LIMIT_BYTES = 16 * 1024 * 1024;
+const ZSTD_LEVEL = 9;
 /** The bundler derives this name from cli.ts. */
 const BUNDLE = "cli.js";
 
@@ -67,7 +72,10 @@ class RuntimeDownloadError extends Error {
 
 const run = promisify(execFile);
 
-/** Builds with the chosen runtime. Without a choice, uses Deno, or Bun if Deno cannot download its runtime. */
+/**
+ * Builds with the chosen runtime. Without a choice, uses Deno, or Bun if Deno cannot download its runtime or its
+ * executable fails the check.
+ */
 export async function buildWithFallback<T>(
   chosen: RuntimeName | undefined,
   build: (name: RuntimeName) => Promise<T>,
@@ -76,10 +84,20 @@ export async function buildWithFallback<T>(
   try {
     return await build(chosen ?? "deno");
   } catch (error) {
-    if (chosen !== undefined || !(error instanceof RuntimeDownloadError)) throw error;
-    log(`Deno cannot download its runtime (${error.reason}). Building with Bun ${BUN_VERSION} instead.`);
+    const cause = describeFallbackCause(error);
+    if (chosen !== undefined || cause === undefined) throw error;
+    log(`${cause} Building with Bun ${BUN_VERSION} instead.`);
     return await build("bun");
   }
+}
+
+function describeFallbackCause(error: unknown): string | undefined {
+  if (error instanceof FailedCheckError) return `${error.report}\nDeno's executable does not work on this machine.`;
+  // A mistake in DENORT_BIN produces the same error as a failed download.
+  if (error instanceof RuntimeDownloadError && !env.DENORT_BIN) {
+    return `Deno cannot download its runtime (${error.reason}).`;
+  }
+  return undefined;
 }
 
 /** Finds the runtime to compile with. If DENORT_BIN is set, prefers the Deno next to it, as versions must match. */
@@ -114,16 +132,7 @@ export async function compile(
   staging: string,
   output: string,
 ): Promise<void> {
-  await rm(staging, { recursive: true, force: true });
-  await mkdir(staging, { recursive: true });
-  // With code splitting, each command loads only its own chunks, and modules need no lazy wrappers that hide their
-  // constants from V8. This saves 7% of CPU time per row. Bun's compiler would merge the chunks again.
-  if (runtime.name === "deno") await bundleInChunks(staging);
-  else await bundleForBun(staging);
-  await writeFile(join(staging, "nats-server.zst"), assets.compressedNatsServer);
-  await writeFile(join(staging, "nats-server.json"), JSON.stringify(assets.natsServerRecord));
-  await mkdir(join(staging, "page"));
-  for (const name of PAGE_FILES) await copyFile(join("src", "http", "page", name), join(staging, "page", name));
+  await stage(runtime.name, assets, staging);
   // Compile under the final name, because Bun includes it in messages.
   const executableName = target.platform === "win32" ? "marmot.exe" : "marmot";
   const args = runtime.name === "deno" ? denoArguments(target, executableName) : bunArguments(target, executableName);
@@ -133,6 +142,29 @@ export async function compile(
   });
   await rename(join(staging, executableName), output);
   await rm(staging, { recursive: true });
+}
+
+/** Fills `staging` with the bundle and the files that it reads, and returns the path of the main module. */
+export async function stage(runtime: RuntimeName, assets: EmbeddedAssets, staging: string): Promise<string> {
+  await rm(staging, { recursive: true, force: true });
+  await mkdir(staging, { recursive: true });
+  // With code splitting, each command loads only its own chunks, and modules need no lazy wrappers that hide their
+  // constants from V8. This saves 7% of CPU time per row. Bun's compiler would merge the chunks again.
+  if (runtime === "deno") await bundleInChunks(staging);
+  else await bundleForBun(staging);
+  await writeFile(join(staging, "nats-server.zst"), assets.compressedNatsServer);
+  await writeFile(join(staging, "nats-server.json"), JSON.stringify(assets.natsServerRecord));
+  await mkdir(join(staging, "page"));
+  for (const name of PAGE_FILES) await copyFile(join("src", "http", "page", name), join(staging, "page", name));
+  return join(staging, BUNDLE);
+}
+
+export async function loadAssets(natsServer: string): Promise<EmbeddedAssets> {
+  const bytes = await readFile(natsServer);
+  return {
+    compressedNatsServer: zstdCompressSync(bytes, { params: { [constants.ZSTD_c_compressionLevel]: ZSTD_LEVEL } }),
+    natsServerRecord: { version: NATS_SERVER_VERSION, sha256: createHash("sha256").update(bytes).digest("hex") },
+  };
 }
 
 async function bundleForBun(staging: string): Promise<void> {
@@ -155,15 +187,20 @@ export const V8_HEAP_FLAGS: string = "--v8-flags=--max-semi-space-size=8,--heap-
   "--no-concurrent-array-buffer-sweeping,--no-allocation-site-pretenuring,--no-parallel-scavenge," +
   "--incremental-marking-hard-trigger=100,--expose-gc";
 
+/** The code cache is disabled, because it would be a file with a predictable name in the shared temporary directory. */
+export const DENO_RUN_FLAGS: readonly string[] = [
+  ...["--quiet", "--no-check", "--no-config", "--no-lock", "--no-code-cache"],
+  V8_HEAP_FLAGS,
+  ...PERMISSIONS,
+];
+
 function denoArguments(target: Target, executableName: string): string[] {
   if (target.deno === undefined) {
     throw new Error(`Cannot compile for ${target.name}: Deno has no runtime for it. Use --runtime bun.`);
   }
-  // Disable the code cache, which would be a file with a predictable name in the shared temporary directory.
-  const plain = ["--quiet", "--no-check", "--no-config", "--no-lock", "--no-code-cache"];
   const cross = isNative(target) ? [] : ["--target", target.deno];
   const include = EMBEDDED_FILES.flatMap((name) => ["--include", name]);
-  return ["compile", ...plain, V8_HEAP_FLAGS, ...PERMISSIONS, ...cross, ...include, "--output", executableName, BUNDLE];
+  return ["compile", ...DENO_RUN_FLAGS, ...cross, ...include, "--output", executableName, BUNDLE];
 }
 
 function bunArguments(target: Target, executableName: string): string[] {

@@ -2,11 +2,12 @@
 import assert from "node:assert/strict";
 import { createHash } from "node:crypto";
 import { chmod, copyFile, mkdir, readdir, readFile, symlink, writeFile } from "node:fs/promises";
-import { dirname, join } from "node:path";
+import { basename, dirname, join } from "node:path";
 import process from "node:process";
 import { DatabaseSync } from "node:sqlite";
 import { test } from "node:test";
 import type { Manifest } from "../../scripts/build/manifest.ts";
+import { BUNDLE_PROGRAM } from "../../scripts/test_suites.ts";
 import { EXIT } from "../../src/core/errors.ts";
 import { loadDashboard } from "../../src/http/dashboard.ts";
 import { ROLE_ARN, startAwsMock } from "../harness/servers/aws.ts";
@@ -70,7 +71,12 @@ async function findExtractedServer(folder: string): Promise<string> {
   return join(folder, name, "nats-server");
 }
 
-test("--version, the manifest, the bill of materials and the notices describe the same build", async () => {
+// The uncompiled bundle has none of these files.
+if (basename(PROGRAM) !== BUNDLE_PROGRAM) {
+  test("--version, the manifest, the bill of materials and the notices describe the same build", assertDescribed);
+}
+
+async function assertDescribed(): Promise<void> {
   const { stdout } = await run(["--version"]);
   const { builds, marmot }: Manifest = JSON.parse(await readFile(join(PROJECT, "dist", "manifest.json"), "utf8"));
   const bytes = await readFile(PROGRAM);
@@ -102,7 +108,7 @@ test("--version, the manifest, the bill of materials and the notices describe th
   for (const { name, version, licence } of contents) {
     assert.ok(notices.includes(`${name} ${version} (${licence})`), name);
   }
-});
+}
 
 test("serves the same dashboard as the source", async () => {
   await using folder = await tempFolder();

@@ -2,7 +2,8 @@
 import assert from "node:assert/strict";
 import { Buffer } from "node:buffer";
 import { randomBytes } from "node:crypto";
-import { readFile, writeFile } from "node:fs/promises";
+import { existsSync } from "node:fs";
+import { readdir, readFile, writeFile } from "node:fs/promises";
 import { arch, execPath, platform } from "node:process";
 import { test } from "node:test";
 import { writeArchive } from "../../scripts/build/archive.ts";
@@ -15,6 +16,11 @@ import { natsServerProgram } from "../harness/servers/nats.ts";
 import { runProgram } from "../harness/runner/process.ts";
 import { haveProgram } from "../harness/runner/skip.ts";
 import { tempFolder } from "../harness/runner/tmp.ts";
+import { marmotCommand } from "../harness/runner/runtime.ts";
+import { quoteShellWord } from "../../src/core/format.ts";
+import { getCacheDirectory } from "../../src/broker/server/find_binary.ts";
+import { runCheck } from "../../scripts/build/check.ts";
+import { listArchiveContents } from "../../scripts/build/archive_contents.ts";
 import { buildWithFallback, createCompileError } from "../../scripts/build/compile.ts";
 
 function createComponent(name: string, licence: string, text: string): Component {
@@ -110,7 +116,7 @@ test("a failed download of Deno's runtime is reported with its cause and another
   assert.doesNotMatch(message, /backtrace/);
 });
 
-test("the build falls back to Bun only if no runtime was chosen and Deno cannot download its own", async () => {
+test("the build falls back to Bun if no runtime was chosen and Deno cannot download its own", async () => {
   const lines: string[] = [];
   const build = (chosen: "deno" | undefined, stderr: string) => {
     const error = createCompileError({ name: "deno", version: "2.9.6" }, stderr);
@@ -121,4 +127,30 @@ test("the build falls back to Bun only if no runtime was chosen and Deno cannot 
   await assert.rejects(build(undefined, "No space left on device"), /No space left/);
   assert.equal(await build(undefined, "dns error"), "bun");
   assert.match(lines.join("\n"), /^Deno cannot download its runtime \(dns error\)\. Building with Bun \S+ instead\.$/);
+});
+
+test("an executable that starts but cannot join fails a chosen runtime, and makes the plain build use Bun", async () => {
+  await using folder = await tempFolder();
+  const program = folder.file("marmot");
+  const script = `#!/bin/sh
+pwd > ${quoteShellWord(folder.file("used-folder"))}
+case "$*" in *--join*) echo "the snapshot is damaged" >&2; exit 3 ;; esac
+export MARMOT_NATS_SERVER=${quoteShellWord(await natsServerProgram())}
+export XDG_CACHE_HOME=${quoteShellWord(getCacheDirectory()!)}
+exec ${marmotCommand().map(quoteShellWord).join(" ")} "$@"
+`;
+  await writeFile(program, script, { mode: 0o755 });
+  const checking = runCheck(program, "deno 1.0");
+  const lines: string[] = [];
+  const build = (chosen: "deno" | undefined) =>
+    buildWithFallback(chosen, (name) => name === "deno" ? checking : Promise.resolve(name), (line) => lines.push(line));
+  await assert.rejects(build("deno"), /Cannot build with deno 1\.0: .* the second node ended with exit code 3/);
+  assert.equal(await build(undefined), "bun");
+  assert.match(lines.join("\n"), /the snapshot is damaged\nDeno's executable does not work .* Building with Bun/);
+  assert.deepEqual((await readdir(folder.path)).sort(), ["marmot", "used-folder"]);
+  assert.ok(!existsSync((await readFile(folder.file("used-folder"), "utf8")).trim()));
+});
+
+test("every archive has the check", () => {
+  for (const { platform } of TARGETS) assert.ok(listArchiveContents(platform).has("packaging/check.mjs"));
 });
