@@ -9,3 +9,22 @@ export function getOrCreate<K, V>(
   if (value === undefined) map.set(key, value = create());
   return value;
 }
+
+/** Remembers what was computed from texts. It starts over when their total length would exceed a limit. */
+export class TextCache<V> {
+  private readonly values = new Map<string, V>();
+  private characters = 0;
+
+  constructor(private readonly maxCharacters: number) {}
+
+  get(text: string, compute: () => V): V {
+    return getOrCreate(this.values, text, () => {
+      if (this.characters + text.length > this.maxCharacters) {
+        this.values.clear();
+        this.characters = 0;
+      }
+      this.characters += text.length;
+      return compute();
+    });
+  }
+}

@@ -22,6 +22,7 @@ import { BATCH_PAUSE_MS, retryDatabase } from "../sqlite/driver/retry.ts";
 import { readConflictLimits, writeConflictLimits } from "../sqlite/metadata/conflict_limits.ts";
 import { closeForReaders, configureJournal } from "../state/data_directory.ts";
 import { markOverwritten } from "../state/overwrite_marker.ts";
+import { shareWithReports } from "../state/report_connection.ts";
 import { readStatusFile } from "../state/status.ts";
 import { bytesToHex } from "../wire/bytes.ts";
 import type { Settings } from "./options.ts";
@@ -65,6 +66,7 @@ export class DatabaseSession {
   /** Distinguishes this session from other sessions with the same node ID. Set by `install`. */
   nonce = "";
   private wasReplaced = false;
+  private stopSharing = () => {};
   private readonly closed = new AbortController();
   /** Aborted when the connection is closed. */
   readonly signal: AbortSignal = this.closed.signal;
@@ -150,6 +152,7 @@ export class DatabaseSession {
     const { settings, place, nodeSignal } = this.context;
     const { nodeId, engine } = this.replication;
     this.isReplicating = true;
+    this.stopSharing = shareWithReports(this.db);
     settings.runtime.log.info("capturing", {
       node: nodeId,
       db: place.dbPath,
@@ -227,11 +230,13 @@ export class DatabaseSession {
   /** Stops the replication loop and leaves the connection open. */
   stop(): Promise<void> {
     this.isReplicating = false;
+    this.stopSharing();
     return this.replication.close();
   }
 
   /** @param isLast true if the node stops, so that no later session keeps the WAL's files for readers */
   close(isLast = false): void {
+    this.stopSharing();
     if (isLast) closeForReaders(this.db, () => this.replication.flushWal(), this.context.settings.runtime.log);
     else this.db.close();
     this.isReplicating = false;

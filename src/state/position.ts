@@ -31,6 +31,12 @@ const CLUSTER_ID_DIGITS = 8;
 const NO_CLUSTER_ID = "0".repeat(CLUSTER_ID_DIGITS);
 /** How often a waiting command checks that the node is running. */
 const RUNNING_CHECK_INTERVAL_MS = 1_000;
+/**
+ * Each check parses the whole schema, which would keep a core busy if there are many tables. It is therefore followed by
+ * a pause of this multiple of its duration, up to a limit.
+ */
+const CHECK_PAUSE_FACTOR = 3;
+const MAX_CHECK_PAUSE_MS = 500;
 
 /**
  * Parses the output of `formatPosition`.
@@ -185,10 +191,14 @@ export async function pollDatabase<T extends object>(
   const place = findDatabase(dbPath, false);
   let [start, previous, checkedRunningAt] = [clock.now(), "", -Infinity];
   let result!: T | string;
+  let checkAt = -Infinity;
   await waitForCommit(dbPath, () => {
+    const checkedAt = clock.now();
+    if (checkedAt < checkAt) return false;
     result = checkOnce(place.dbPath, check);
     if (typeof result !== "string") return true;
     const now = clock.now();
+    checkAt = now + Math.min(MAX_CHECK_PAUSE_MS, CHECK_PAUSE_FACTOR * (now - checkedAt));
     if (extendsOnProgress && result !== previous) [start, previous] = [now, result];
     if (now - checkedRunningAt >= RUNNING_CHECK_INTERVAL_MS) {
       checkedRunningAt = now;

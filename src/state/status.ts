@@ -16,7 +16,7 @@ import type { Database } from "../core/database_interface.ts";
 import { EXIT, MarmotError } from "../core/errors.ts";
 import { formatBytes, formatCount, joinLines, quoteShellWord, SHORT_ID_LENGTH } from "../core/format.ts";
 import { describeEvent } from "../core/events.ts";
-import { BUSY_TIMEOUT_MS, openDatabase, sqliteProblem } from "../sqlite/driver/connection.ts";
+import { BUSY_TIMEOUT_MS, sqliteProblem } from "../sqlite/driver/connection.ts";
 import { readNextIds } from "../sqlite/metadata/id_partitions.ts";
 import { hasInternalTables, LAST_RESTORE_TEST_KEY, readMetadata } from "../sqlite/catalog/internal_tables.ts";
 import { SCHEMA_MODE_METADATA_KEY } from "../sqlite/metadata/restored_settings.ts";
@@ -49,6 +49,7 @@ import { writeFileAtomic } from "../runtime/atomic_file.ts";
 import { isAlone } from "./alone_marker.ts";
 import { BACKUP_STOP_REASONS, type BackupStop, findBackupStop, readBackupFile, type StoreName } from "./backup_file.ts";
 import { readBrokerWait } from "./broker_wait.ts";
+import { readForReport } from "./report_connection.ts";
 import { readRedundancy, type Redundancy } from "./redundancy_file.ts";
 import { listRemoteOverflows, readOverflowSummary, type RemoteOverflow } from "../sqlite/metadata/overflow_summary.ts";
 import { listCopies, listSetAside } from "./set_aside.ts";
@@ -302,8 +303,7 @@ export async function readStatus(dbPath: string, busyTimeoutMs: number = BUSY_TI
 /**
  * Like `readStatus`, but for frequent calls from the node's own process. It caches the counts.
  * @param current The node's current in-memory status.
- * @param readExtra Reads additional data from a replicated database on the same connection, because each new connection
- * must parse the whole schema.
+ * @param readExtra Reads additional data from a replicated database on the same connection.
  */
 export function readStatusInProcess<T>(
   dbPath: string,
@@ -457,19 +457,20 @@ function readStoredStatus<T>(
 ): [StoredStatus, T | undefined] {
   const path = place.dbPath;
   try {
-    using db = openDatabase(path, { readOnly: true, busyTimeoutMs });
-    if (!hasInternalTables(db)) return [NEVER_REPLICATED, undefined];
-    const largeIds = [...readNextIds(db)].map(([table, next]) => ({ table, next: Number(next) }))
-      .filter(({ next }) => next >= LARGE_ID_THRESHOLD && Number.isSafeInteger(next));
-    const { pending: entries, parked, conflicts } = count(db);
-    const pending = includeDebts(db, entries);
-    // Read the position after the pending counts, so that it covers every change that is no longer pending.
-    const position = pending.length === 0 && !isPublishingMigration(db) ? formatPosition(readPosition(db)) : null;
-    const [node, restored] = [readMetadata(db, "id"), readMetadata(db, LAST_RESTORE_TEST_KEY)];
-    const stored = { node, cursors: readCursors(db), pending, position, parked, largeIds, conflicts, restored };
-    const [unrepaired, contested] = [listUnrepairedTables(db), readContestedColumns(db)];
-    const hasLocalSchema = readMetadata(db, SCHEMA_MODE_METADATA_KEY) !== "replicated";
-    return [{ ...stored, readOnly: isReadOnlyReplica(db), unrepaired, contested, hasLocalSchema }, readExtra(db)];
+    return readForReport<[StoredStatus, T | undefined]>(path, busyTimeoutMs, (db) => {
+      if (!hasInternalTables(db)) return [NEVER_REPLICATED, undefined];
+      const largeIds = [...readNextIds(db)].map(([table, next]) => ({ table, next: Number(next) }))
+        .filter(({ next }) => next >= LARGE_ID_THRESHOLD && Number.isSafeInteger(next));
+      const { pending: entries, parked, conflicts } = count(db);
+      const pending = includeDebts(db, entries);
+      // Read the position after the pending counts, so that it covers every change that is no longer pending.
+      const position = pending.length === 0 && !isPublishingMigration(db) ? formatPosition(readPosition(db)) : null;
+      const [node, restored] = [readMetadata(db, "id"), readMetadata(db, LAST_RESTORE_TEST_KEY)];
+      const stored = { node, cursors: readCursors(db), pending, position, parked, largeIds, conflicts, restored };
+      const [unrepaired, contested] = [listUnrepairedTables(db), readContestedColumns(db)];
+      const hasLocalSchema = readMetadata(db, SCHEMA_MODE_METADATA_KEY) !== "replicated";
+      return [{ ...stored, readOnly: isReadOnlyReplica(db), unrepaired, contested, hasLocalSchema }, readExtra(db)];
+    });
   } catch (error) {
     // Opening a WAL database creates its shared-memory file, and SQLite reports a failure to do so without the cause.
     const diskFull = ["input/output", "cannot open"].includes(sqliteProblem(error)) ? findFullDisk(place) : undefined;

@@ -36,6 +36,6 @@ export function describeDatabase(db: Database, rowidTables: boolean) {
         .map(({ name }) => name),
     })),
     not_captured: skipped,
-    marmot: Object.fromEntries([...internalTables.keys()].map((name) => [name, count(name)])),
+    marmot: Object.fromEntries([...internalTables].map((name) => [name, count(name)])),
   };
 }

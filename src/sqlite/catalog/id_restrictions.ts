@@ -2,7 +2,7 @@
  * Finds the parts of a schema that accept only certain IDs. With AUTOINCREMENT, IDs have gaps and are never reused, so
  * these would reject inserts that work without it.
  */
-import { PREFIX, type Schema, type Table } from "./introspect.ts";
+import { listTriggersOf, PREFIX, type Schema, type Table } from "./introspect.ts";
 import { findInputs, listConstraints } from "./merge_rules.ts";
 import { fold } from "../driver/quote.ts";
 import { tokenize } from "./sql_scanner.ts";
@@ -27,10 +27,10 @@ export function hasSingleId(table: Table): boolean {
 }
 
 /** Describes the constraint or trigger that may reject an ID, if there is one. */
-export function describeIdRestriction(table: Table, { triggers }: Schema): string | undefined {
+export function describeIdRestriction(table: Table, schema: Schema): string | undefined {
   if (listKeyChecks(table).some((check) => !ANY_NEW_ID.test(check))) return "a CHECK constraint restricts its IDs";
-  const rejecting = triggers.find((trigger) => {
-    if (fold(trigger.table) !== fold(table.name) || trigger.name.startsWith(PREFIX)) return false;
+  const rejecting = listTriggersOf(schema, table.name).find((trigger) => {
+    if (trigger.name.startsWith(PREFIX)) return false;
     const tokens = tokenizeWithKey(trigger.sql, table);
     const isOnInsert = tokens.slice(0, tokens.indexOf("on")).includes("insert");
     return isOnInsert && tokens.includes("raise") && tokens.join(" ").replace(OTHER_ROWS, "").includes("new . KEY");

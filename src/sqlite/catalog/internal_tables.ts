@@ -104,8 +104,8 @@ export function upgradeInternalTables(db: Database): void {
   }
 }
 
-/** Creates missing internal tables and columns. `existing` is keyed by the case-folded names of the existing tables. */
-export function createInternalTables(db: Database, existing: ReadonlyMap<string, unknown>): void {
+/** Creates missing internal tables and columns. `existing` has the case-folded names of the existing tables. */
+export function createInternalTables(db: Database, existing: Pick<ReadonlySet<string>, "has">): void {
   upgradeInternalTables(db);
   for (const [name, columns] of Object.entries(TABLE_DEFINITIONS)) {
     if (existing.has(fold(PREFIX + name))) continue;

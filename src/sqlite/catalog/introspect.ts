@@ -2,7 +2,7 @@
 import { getOrCreate } from "../../core/maps.ts";
 import { sha256Hex } from "../../core/sha256.ts";
 import { NO_AFFINITY } from "../../wire/change.ts";
-import type { Database, Statement } from "../../core/database_interface.ts";
+import type { Database, Row, Statement } from "../../core/database_interface.ts";
 import { determineAffinity } from "./affinity.ts";
 import { unlessRejected } from "../driver/connection.ts";
 import { parseGeneratedExpressions, parseIndexSql, stripComments } from "./sql_scanner.ts";
@@ -21,6 +21,8 @@ import { isMirror } from "../../core/table_filter.ts";
 
 /** The name prefix of every object that Marmot adds to a database. */
 export const PREFIX = "__marmot__";
+/** The end of a change log's name. */
+export const LOG_SUFFIX = "_change_log";
 
 /** SQLite allows 2,000 columns in a table or result. Change logs and the queries that read them need extra columns. */
 const MAX_COLUMNS = 1_900;
@@ -113,8 +115,18 @@ export interface Schema {
   readonly triggers: readonly Trigger[];
   /** Case-folded view names. */
   readonly views: ReadonlySet<string>;
-  /** The columns of Marmot's internal tables, by case-folded table name. */
-  readonly internalTables: ReadonlyMap<string, readonly string[]>;
+  /** The case-folded names of Marmot's internal tables. */
+  readonly internalTables: ReadonlySet<string>;
+}
+
+const SELECT_OBJECTS_SQL = "SELECT type, name, tbl_name, sql, rowid FROM main.sqlite_schema";
+
+const triggersByTable = new WeakMap<Schema["triggers"], ReadonlyMap<string, readonly Trigger[]>>();
+
+/** Returns a table's or a view's triggers, including Marmot's. Calling it for every table takes linear time. */
+export function listTriggersOf({ triggers }: Pick<Schema, "triggers">, table: string): readonly Trigger[] {
+  const group = () => Map.groupBy(triggers, (trigger) => fold(trigger.table));
+  return getOrCreate(triggersByTable, triggers, group).get(fold(table)) ?? [];
 }
 
 const versionStatements = new WeakMap<Database, Statement>();
@@ -163,10 +175,28 @@ interface IndexRow {
  * defaults to what was last installed.
  */
 export function readSchema(db: Database, rowidTables: boolean, byContent = readKeylessMode(db) === "content"): Schema {
+  return describeObjects(db, db.prepare(`${SELECT_OBJECTS_SQL} ORDER BY rowid`).all(), rowidTables, byContent);
+}
+
+/** The last result of `readSchemaTables`. A rollback or an older copy can repeat a schema version, but not the text. */
+const lastTables = new WeakMap<Database, { readonly digest: string; readonly tables: Schema["tables"] }>();
+
+/** Returns the tables of `readSchema` with `rowidTables`. It is much faster, especially if they have not changed. */
+export function readSchemaTables(db: Database): Schema["tables"] {
+  const byContent = readKeylessMode(db) === "content";
+  const objects = db.prepare(`${SELECT_OBJECTS_SQL} WHERE type <> 'trigger'`).all();
+  const digest = sha256Hex(JSON.stringify([byContent, objects.map(([, , , sql]) => sql)]));
+  let last = lastTables.get(db);
+  if (last?.digest !== digest) {
+    lastTables.set(db, last = { digest, tables: describeObjects(db, objects, true, byContent).tables });
+  }
+  return last.tables;
+}
+
+function describeObjects(db: Database, objects: readonly Row[], rowidTables: boolean, byContent: boolean): Schema {
   const definitions = new Map<string, string>();
   const triggers: Trigger[] = [];
   const views = new Set<string>();
-  const objects = db.prepare("SELECT type, name, tbl_name, sql, rowid FROM main.sqlite_schema ORDER BY rowid").all();
   for (const [type, name, table, sql, order] of objects) {
     if (type === "trigger") {
       triggers.push({ name: String(name), table: String(table), sql: String(sql), order: Number(order) });
@@ -178,12 +208,12 @@ export function readSchema(db: Database, rowidTables: boolean, byContent = readK
   }
   const tables = new Map<string, Table>();
   const skipped: SkippedTable[] = [];
-  const internalTables = new Map<string, string[]>();
+  const internalTables = new Set<string>();
   const rows = readTables(db);
   const unknownModuleTables = findUnknownModuleTables(db, rows, definitions);
   for (const row of rows) {
     if (fold(row.name).startsWith(PREFIX) && !isMirror(row.name)) {
-      internalTables.set(fold(row.name), row.columns.map((column) => column.name));
+      internalTables.add(fold(row.name));
       continue;
     }
     const key = chooseKey(row, byContent);
@@ -279,7 +309,8 @@ function readTables(db: Database): TableRow[] {
       cascadesToItself: false,
     });
   }
-  const from = `FROM (${list} AND type = 'table') AS l`;
+  // Only the names of the change logs matter, and they are half of all tables.
+  const from = `FROM (${list} AND type = 'table' AND name NOT GLOB '${PREFIX}*${LOG_SUFFIX}') AS l`;
   const columns =
     `SELECT l.name, c.name, c.type, c."notnull", c.dflt_value, c.pk, c.hidden ${from}, pragma_table_xinfo(l.name) AS c ORDER BY l.name, c.cid`;
   for (const [table, name, type, notNull, dflt, pk, hidden] of db.prepare(columns).all()) {

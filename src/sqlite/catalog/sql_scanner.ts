@@ -94,6 +94,7 @@ export function disableChecks(sql: string): string {
 
 /** Replaces each comment with a space. A trailing comment would otherwise swallow any SQL that is appended. */
 export function stripComments(sql: string): string {
+  if (!sql.includes("--") && !sql.includes("/*")) return sql;
   let plain = "";
   for (let i = 0; i < sql.length;) {
     const end = Math.max(i + 1, skipQuoted(sql, i));

@@ -2,7 +2,8 @@
  * Counts pending entries incrementally, so that repeated counts of a long change log read only its new entries. Only
  * the process that deletes acknowledged entries can use this cache.
  */
-import type { Database } from "../../core/database_interface.ts";
+import type { Database, Statement } from "../../core/database_interface.ts";
+import { getOrCreate } from "../../core/maps.ts";
 import { listLoggedTables } from "./change_log.ts";
 import { transaction } from "../driver/connection.ts";
 import { fold, id } from "../driver/quote.ts";
@@ -28,6 +29,8 @@ interface CachedCount {
 
 export class PendingCounts {
   private readonly cache = new Map<string, CachedCount>();
+  /** The statements that count, by connection and table. Compiling one takes longer than counting a short log. */
+  private readonly statements = new WeakMap<Database, Map<string, Statement>>();
 
   /**
    * Returns the same result as `countPending`.
@@ -48,9 +51,9 @@ export class PendingCounts {
     const log = id(logName(table));
     const cached = this.cache.get(table);
     const validCached = cached && isCacheValid(db, log, cached, state) ? cached : undefined;
-    const [found] = db.prepare(`SELECT count(*) FROM ${log} WHERE seq > ? AND ${IS_ENTRY}`).get(
-      validCached?.last ?? 0n,
-    )!;
+    const prepare = () => db.prepare(`SELECT count(*) FROM ${log} WHERE seq > ? AND ${IS_ENTRY}`);
+    const statement = getOrCreate(getOrCreate(this.statements, db, () => new Map()), table, prepare);
+    const [found] = statement.get(validCached?.last ?? 0n)!;
     const entries = Number(found) + (validCached?.entries ?? 0);
     if (entries < MIN_CACHED_ENTRIES) this.cache.delete(table);
     else if (found !== 0n) this.cache.set(table, { ...state, entries, ...readBoundaries(db, log) });

@@ -10,11 +10,10 @@ import { ROWID_NAMES } from "../catalog/id_restrictions.ts";
 import { listStoredColumns } from "../catalog/keyless_tables.ts";
 import { splitFirstList } from "../catalog/sql_scanner.ts";
 import { fold, id, unquote } from "../driver/quote.ts";
-import { PREFIX, type Table, type Trigger, type UniqueConstraint } from "../catalog/introspect.ts";
+import { LOG_SUFFIX, PREFIX, type Table, type Trigger, type UniqueConstraint } from "../catalog/introspect.ts";
 import { type ColumnFallback, constantRowSql, fallbackRowSql } from "./column_fallback.ts";
 import { OP_BEFORE_IMAGE, OP_MERGED_UPDATE } from "./update_classifier.ts";
 
-const LOG_SUFFIX = "_change_log";
 const DISPLACEMENT_SUFFIX = "_displaced";
 
 /**

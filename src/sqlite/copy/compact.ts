@@ -10,7 +10,7 @@ import { readCapturedTables } from "../metadata/id_partitions.ts";
 import { holdsMigrationHistory } from "../ddl/migration_tables.ts";
 import { fold } from "../driver/quote.ts";
 import { listFullTextIndexes } from "../catalog/derived_tables.ts";
-import { readSchema, type Schema } from "../catalog/introspect.ts";
+import { listTriggersOf, readSchema, type Schema } from "../catalog/introspect.ts";
 import { FILE_TASKS, type TableToEmpty } from "./file_tasks.ts";
 
 /** A snapshot with a larger fraction of free pages is rebuilt again, even if those pages have been erased. */
@@ -75,7 +75,6 @@ export async function rebuildDatabase(from: Database, to: string, signal: AbortS
   return await FILE_TASKS.run("rebuildPages", job, signal) ?? undefined;
 }
 
-function listTriggers({ triggers }: Schema, table: string): TableToEmpty["triggers"] {
-  const own = triggers.filter((trigger) => fold(trigger.table) === fold(table));
-  return own.sort((a, b) => a.order - b.order).map(({ name, sql }) => ({ name, sql }));
+function listTriggers(schema: Schema, table: string): TableToEmpty["triggers"] {
+  return listTriggersOf(schema, table).map(({ name, sql }) => ({ name, sql }));
 }

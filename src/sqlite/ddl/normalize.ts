@@ -1,7 +1,10 @@
 /** Parses and normalizes schema SQL, so that comparisons ignore quoting, case, comments and whitespace. */
+import { TextCache } from "../../core/maps.ts";
 import { CONSTRAINT_KEYWORDS, splitFirstList, stripComments, tokenize } from "../catalog/sql_scanner.ts";
 import { fold, unquote } from "../driver/quote.ts";
 
+/** This covers about 2,000 tables of ordinary width. */
+const MAX_CACHED_CHARACTERS = 1_000_000;
 const LEADING_NAME_PATTERN = /^\s*("(?:[^"]|"")*"|`(?:[^`]|``)*`|\[[^\]]*\]|[\w$\u0080-\uffff]+)/u;
 
 /** A column definition, a table constraint or the table options in a CREATE TABLE statement. */
@@ -22,8 +25,16 @@ export interface ParsedTable {
   readonly options: TableClause;
 }
 
+/** Every report and every step of a migration compares all definitions, few of which have changed. */
+const parsedTables = new TextCache<ParsedTable>(MAX_CACHED_CHARACTERS);
+const normalizedSql = new TextCache<string>(MAX_CACHED_CHARACTERS);
+
 /** Splits a CREATE TABLE statement from sqlite_schema into columns, constraints and options. */
 export function parseTable(sql: string): ParsedTable {
+  return parsedTables.get(sql, () => splitTable(sql));
+}
+
+function splitTable(sql: string): ParsedTable {
   const plain = stripComments(sql);
   const columns = new Map<string, TableClause>();
   const constraints = new Map<string, TableClause>();
@@ -49,7 +60,11 @@ export function isVirtualTable(sql: string): boolean {
  * column list depends on it.
  */
 export function normalizeSql(type: string, sql: string): string {
-  if (type !== "table" || isVirtualTable(sql)) return JSON.stringify(tokenize(sql));
+  const isParsed = type === "table" && !isVirtualTable(sql);
+  return normalizedSql.get(`${type} ${sql}`, () => isParsed ? normalizeTable(sql) : JSON.stringify(tokenize(sql)));
+}
+
+function normalizeTable(sql: string): string {
   const { columns, constraints, options } = parseTable(sql);
   const parts = [...columns].map(([name, { tokens }]) => [name, ...tokens.slice(1)]);
   return JSON.stringify([parts, [...constraints.keys()].sort(), options.tokens]);

@@ -25,9 +25,11 @@ export function knownCollate(collation: string): string {
   return ` COLLATE ${/^(BINARY|NOCASE|RTRIM)$/i.test(collation) ? collation : "BINARY"}`;
 }
 
+const NON_ASCII = /[\u0080-\uffff]/;
+
 /** Converts ASCII letters to lowercase, as SQLite does to compare names. Maps of names use the result as their key. */
 export function fold(name: string): string {
-  return name.replace(/[A-Z]/g, (letter) => letter.toLowerCase());
+  return NON_ASCII.test(name) ? name.replace(/[A-Z]/g, (letter) => letter.toLowerCase()) : name.toLowerCase();
 }
 
 /**

@@ -22,7 +22,7 @@ import { CounterChanges } from "./counter_changes.ts";
 import { SchemaHistory } from "./schema_history.ts";
 import { IDS_TABLE, readMetadata, writeMetadata } from "../catalog/internal_tables.ts";
 import { fold, id } from "../driver/quote.ts";
-import { PREFIX, readSchema, type Table } from "../catalog/introspect.ts";
+import { PREFIX, readSchemaTables, type Table } from "../catalog/introspect.ts";
 import { reconcileTriggers } from "../catalog/trigger_writer.ts";
 import { logName, valueColumn } from "../changelog/triggers.ts";
 import {
@@ -77,7 +77,7 @@ export function isAutoincrement({ assignedKey, sql }: Table): boolean {
 /** Reads the captured tables, for callers that do not install triggers themselves. */
 export function readCapturedTables(db: Database): { readonly names: SchemaHistory; readonly tables: readonly Table[] } {
   const names = SchemaHistory.read(db);
-  const tables = [...readSchema(db, true).tables].filter(([name]) => names.tables.get(name)?.state === "captured");
+  const tables = [...readSchemaTables(db)].filter(([name]) => names.tables.get(name)?.state === "captured");
   return { names, tables: tables.map(([, table]) => table) };
 }
 

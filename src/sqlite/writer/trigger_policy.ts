@@ -15,7 +15,7 @@ import { editSchemaTable } from "../driver/pragmas.ts";
 import { parseGeneratedExpressions, parseIndexSql } from "../catalog/sql_scanner.ts";
 import { isPartitionTrigger } from "../metadata/id_partitions.ts";
 import { fold, id } from "../driver/quote.ts";
-import { PREFIX, type Schema, type Table, type Trigger } from "../catalog/introspect.ts";
+import { listTriggersOf, PREFIX, type Schema, type Table, type Trigger } from "../catalog/introspect.ts";
 import {
   hasSubquery,
   isSelect,
@@ -198,9 +198,7 @@ export class TriggerPolicy {
       this.findMissingInTriggers(table) ??
       this.findMissingInStoredExpressions(table);
     return {
-      hasTriggers: [...this.triggers.values()].some((t) =>
-        fold(t.table) === fold(table.name) && !t.name.startsWith(PREFIX)
-      ),
+      hasTriggers: listTriggersOf(this.schema, table.name).some(({ name }) => !name.startsWith(PREFIX)),
       problem: problem ??
         (missing === undefined ? undefined : `the function ${missing}() is defined only in the application`),
     };
@@ -261,7 +259,7 @@ export class TriggerPolicy {
       if (this.isReplicated(target) || seen.has(target)) return false;
       if (!this.schema.views.has(target)) return true;
       seen.add(target);
-      const viewTriggers = [...this.triggers.values()].filter((trigger) => fold(trigger.table) === target);
+      const viewTriggers = listTriggersOf(this.schema, target);
       return viewTriggers.some(({ name }) => this.writesUnreplicatedTable(this.effects.get(name), seen));
     });
   }
