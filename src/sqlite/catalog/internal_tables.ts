@@ -3,6 +3,7 @@ import type { Database } from "../../core/database_interface.ts";
 import { isRestrictedId } from "../../core/roles.ts";
 import { fold, id } from "../driver/quote.ts";
 import { PREFIX } from "./introspect.ts";
+import { reconcileTriggers } from "./trigger_writer.ts";
 
 /**
  * The version of the internal storage format. Increase it when an older Marmot could not read what this version writes.
@@ -198,7 +199,7 @@ export function clearNodeIdentity(db: Database): void {
   if (hasObject(db, `${PREFIX}arrived`)) db.exec(`DELETE FROM ${CHANGE_FEED_TABLE}`);
 }
 
-/** Drops all of Marmot's triggers, views and tables, and returns their names. */
+/** Drops all of Marmot's triggers, views and tables, and returns their names. Call it inside a write transaction. */
 export function dropInternalObjects(db: Database): string[] {
   releaseIdReserves(db);
   const isInternal = "name LIKE '\\_\\_marmot\\_\\_%' ESCAPE '\\'";
@@ -207,6 +208,8 @@ export function dropInternalObjects(db: Database): string[] {
   const objects = db.prepare(
     `SELECT type, name FROM main.sqlite_schema WHERE ${isSeparate} AND ${isInternal} ORDER BY type DESC, name`,
   ).all();
-  for (const [type, name] of objects) db.exec(`DROP ${String(type)} ${id(String(name))}`);
+  // Each DROP scans sqlite_schema, most of which is the text of the triggers.
+  reconcileTriggers(db, (name) => fold(name).startsWith(PREFIX), []);
+  for (const [type, name] of objects) if (type !== "trigger") db.exec(`DROP ${String(type)} ${id(String(name))}`);
   return objects.map(([, name]) => String(name));
 }

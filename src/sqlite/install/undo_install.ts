@@ -1,5 +1,6 @@
 /** Installs and removes the undo table and its triggers, which only a node that may hold the write lease needs. */
 import type { Database } from "../../core/database_interface.ts";
+import { getOrCreate } from "../../core/maps.ts";
 import { findLastTicket } from "../../wire/lease_records.ts";
 import { PREFIX, type Schema, type Table } from "../catalog/introspect.ts";
 import { invalidateUndoSql } from "../changelog/undo_log.ts";
@@ -12,10 +13,9 @@ import {
 } from "../changelog/undo_triggers.ts";
 import { fold, id } from "../driver/quote.ts";
 import type { SchemaHistory } from "../metadata/schema_history.ts";
-import { isUndoTrigger } from "../changelog/triggers.ts";
+import { isUndoTrigger, type TriggerDefinition } from "../changelog/triggers.ts";
 import { readMetadata, writeMetadata } from "../catalog/internal_tables.ts";
 import { CursorStore } from "../metadata/cursors.ts";
-import { runConfined } from "../catalog/statement_check.ts";
 
 /** The last ticket before the operator removed the triggers, or empty. The table stays, and with it the lease's rules. */
 const PAUSE_KEY = "undo_paused";
@@ -47,7 +47,7 @@ export function hasUndoObjects({ internalTables, triggers }: Schema): boolean {
 }
 
 /** Drops the undo triggers among `objects`. */
-export function dropUndoTriggers(db: Database, objects: readonly { readonly name: string }[]): void {
+function dropUndoTriggers(db: Database, objects: readonly { readonly name: string }[]): void {
   for (const { name } of objects) if (isUndoTrigger(name)) db.exec(`DROP TRIGGER IF EXISTS main.${id(name)}`);
 }
 
@@ -76,24 +76,47 @@ export function prepareUndo(db: Database, { tables, triggers }: Schema): boolean
   return isKept && triggers.some(({ name }) => isUndoTrigger(name));
 }
 
-/** Creates or updates a table's undo triggers, and returns the number of DDL statements that this took. */
-export function installUndoTriggers(
-  db: Database,
-  table: Table,
-  options: Omit<UndoTriggerOptions, "indexes">,
-  isPaused = false,
-): number {
-  const objects = db.prepare(
-    "SELECT name, sql, rowid FROM main.sqlite_schema WHERE tbl_name = ? COLLATE NOCASE AND sql NOTNULL",
-  )
-    .all(table.name).map(([name, sql, rowid]) => ({ name: String(name), sql: String(sql), rowid: Number(rowid) }));
-  const indexes = objects.filter(({ sql }) => fold(sql).startsWith("create unique index"));
-  const wanted = supportsUndo(table) && !isPaused ? buildUndoTriggers(table, { ...options, indexes }) : [];
-  const existing = objects.filter(({ name }) => isUndoTrigger(name));
-  if (existing.length === wanted.length && existing.every(({ sql }, i) => sql === wanted[i]!.sql)) return 0;
-  dropUndoTriggers(db, existing);
-  for (const { sql } of wanted) runConfined(db, sql);
-  return existing.length + wanted.length;
+interface StoredObject {
+  readonly name: string;
+  readonly sql: string;
+  readonly rowid: number;
+}
+
+/** Finds the outdated undo triggers during one write transaction. A query for each table would scan the whole schema. */
+export class UndoTriggerUpdate {
+  /** The indexes and triggers by case-folded table name. */
+  private readonly objects = new Map<string, StoredObject[]>();
+  private readonly droppedTables = new Set<string>();
+
+  constructor(private readonly db: Database) {
+    const select = "SELECT tbl_name, name, sql, rowid FROM main.sqlite_schema WHERE type <> 'table' AND sql NOTNULL";
+    for (const [table, name, sql, rowid] of db.prepare(select).all()) {
+      const object = { name: String(name), sql: String(sql), rowid: Number(rowid) };
+      getOrCreate(this.objects, fold(String(table)), () => []).push(object);
+    }
+  }
+
+  /** Can be repeated after a savepoint's rollback has brought the triggers back. */
+  drop(table: string): void {
+    dropUndoTriggers(this.db, this.objects.get(fold(table)) ?? []);
+    this.droppedTables.add(fold(table));
+  }
+
+  /** Drops a table's undo triggers if they are outdated. Returns their number, and the triggers to create instead. */
+  dropOutdated(
+    table: Table,
+    options: Omit<UndoTriggerOptions, "indexes">,
+    isPaused: boolean,
+  ): { readonly dropped: number; readonly missing: readonly TriggerDefinition[] } {
+    const objects = this.objects.get(fold(table.name)) ?? [];
+    const indexes = objects.filter(({ sql }) => fold(sql).startsWith("create unique index"));
+    const wanted = supportsUndo(table) && !isPaused ? buildUndoTriggers(table, { ...options, indexes }) : [];
+    const existing = this.droppedTables.has(fold(table.name)) ? [] : objects.filter(({ name }) => isUndoTrigger(name));
+    const isCurrent = existing.length === wanted.length && existing.every(({ sql }, i) => sql === wanted[i]!.sql);
+    if (isCurrent) return { dropped: 0, missing: [] };
+    this.drop(table.name);
+    return { dropped: existing.length, missing: wanted };
+  }
 }
 
 /** Returns a string that changes with the set of captured tables, and with their columns, keys and merge rules. */

@@ -2,8 +2,9 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { dropInternalObjects } from "../../../src/sqlite/catalog/internal_tables.ts";
-import { logName } from "../../../src/sqlite/changelog/triggers.ts";
-import { BusyError, interceptWrites } from "../../../src/sqlite/driver/connection.ts";
+import { MAX_TRIGGERS_BY_DDL } from "../../../src/sqlite/catalog/trigger_writer.ts";
+import { isUndoTrigger, logName } from "../../../src/sqlite/changelog/triggers.ts";
+import { BusyError, interceptWrites, transaction } from "../../../src/sqlite/driver/connection.ts";
 import { install } from "../../../src/sqlite/install/install.ts";
 import { isPartlyInstalled } from "../../../src/sqlite/install/installed_state.ts";
 import { corePair, type CorePairOptions } from "../../harness/in_process/core_pair.ts";
@@ -100,4 +101,60 @@ test("repeats a batch that was rolled back", async () => {
   while (!engine.install(undefined, 1));
   for (const table of pair.added) pair.a.run(`INSERT INTO ${table} VALUES (2, 0)`);
   await pair.converged(...pair.added);
+});
+
+test("creates and drops the triggers of many tables without a statement for each", async () => {
+  const log = new StatementLog();
+  await using pair = await createMigratedPair(MAX_TRIGGERS_BY_DDL + 1, { wrap: log.wrap });
+  const { a, b, added } = pair;
+  for (const { node } of [a, b]) node.engine.configure({ undo: true });
+  log.clear();
+  while (!a.node.engine.install(undefined, 100));
+  assert.equal(log.count(/^CREATE TRIGGER/).statements, 0);
+
+  // A small schema gets its triggers from statements.
+  await using small = await corePair(schemaOf(["added7"]));
+  small.a.node.engine.configure({ undo: true });
+  small.a.node.install();
+  const triggers = "SELECT name, sql FROM sqlite_schema WHERE type = 'trigger' AND tbl_name = 'added7' ORDER BY rowid";
+  assert.deepEqual(a.rows(triggers), small.a.rows(triggers));
+  await pair.converged();
+  for (const table of added) a.run(`UPDATE ${table} SET v = 1`);
+  await pair.converged();
+  assert.deepEqual(added.flatMap((table) => b.rows(`SELECT v FROM ${table}`)), added.map(() => [1]));
+
+  log.clear();
+  transaction(a.node.db, "IMMEDIATE", () => dropInternalObjects(a.node.db));
+  assert.equal(log.count(/^DROP TRIGGER/i).statements, 0);
+  a.run("UPDATE added7 SET v = 2");
+  assert.deepEqual(a.rows("SELECT name FROM sqlite_schema WHERE name GLOB '__marmot__*'"), []);
+  assert.deepEqual(a.rows("PRAGMA integrity_check"), [["ok"]]);
+});
+
+test("skips only the table whose trigger SQLite rejects, also among many", async () => {
+  await using pair = await createMigratedPair(MAX_TRIGGERS_BY_DDL + 1, {});
+  const { a } = pair;
+  // This trigger has the name of a capture trigger that is not its table's first.
+  a.run(`CREATE VIEW v AS SELECT 1;
+    CREATE TRIGGER __marmot__added1_delete INSTEAD OF INSERT ON v BEGIN SELECT 1; END`);
+  a.node.install();
+  assert.deepEqual(a.node.installed.excluded.map(({ name }) => name), ["added1"]);
+  assert.match(a.node.installed.excluded[0]!.reason, /already exists/);
+  assert.deepEqual(a.rows("SELECT name FROM sqlite_schema WHERE type = 'trigger' AND tbl_name = 'added1'"), []);
+  a.run("UPDATE added1 SET v = 1; UPDATE added2 SET v = 2");
+  assert.deepEqual(a.rows(`SELECT count(*) FROM "${logName("added2")}" WHERE op > 0`), [[2]]);
+});
+
+test("a table that SQLite rejects later also loses its undo triggers", async () => {
+  await using pair = await corePair(schemaOf(TABLES));
+  const { a } = pair;
+  a.node.engine.configure({ undo: true });
+  a.node.install();
+  const listTriggers = () => a.rows("SELECT name FROM sqlite_schema WHERE type = 'trigger' AND tbl_name = 't0'").flat();
+  assert.ok(listTriggers().some((name) => isUndoTrigger(String(name))));
+  a.run(`DROP TRIGGER __marmot__t0_delete; CREATE VIEW v AS SELECT 1;
+    CREATE TRIGGER __marmot__t0_delete INSTEAD OF INSERT ON v BEGIN SELECT 1; END`);
+  a.node.install();
+  assert.deepEqual(a.node.installed.excluded.map(({ name }) => name), ["t0"]);
+  assert.deepEqual(listTriggers(), []);
 });
