@@ -1,13 +1,17 @@
 /**
- * Keeps a device from publishing a row that its gateway would reject. The entry stays pending, and so do all later ones,
- * until the application deletes or shrinks the row. The entry is then published without the values that are gone.
+ * Holds back an entry whose row is too large to publish. It stays pending, and so do all later ones.
+ *
+ * A device's gateway limits the size of a row. Once the application deletes or shrinks the row, the entry is published
+ * without the values that are gone. On every node, the row must also fit into memory, and otherwise waits for more.
  */
 import type { Database } from "../core/database_interface.ts";
+import { formatBytes } from "../core/format.ts";
 import type { Condition, Problems } from "../core/problems.ts";
 import { sha256Hex } from "../core/sha256.ts";
+import { getMemoryLimit, readFreeSwap } from "../runtime/memory_limit.ts";
 import { RowFinder } from "../sqlite/catalog/table_reader.ts";
 import { schemaVersion } from "../sqlite/catalog/introspect.ts";
-import type { LogShape } from "../sqlite/changelog/change_log.ts";
+import type { ChangeLog, LogShape } from "../sqlite/changelog/change_log.ts";
 import { BusyError } from "../sqlite/driver/connection.ts";
 import { fold } from "../sqlite/driver/quote.ts";
 import type { InstalledState } from "../sqlite/install/installed_state.ts";
@@ -19,6 +23,12 @@ import { MAX_ROW_BYTES, OVERSIZED_ROW } from "./payload_check.ts";
 /** Smaller values are published as they were logged. */
 const MIN_REPLACED_BYTES = 8 * 1024;
 const MAX_SHOWN_LENGTH = 100;
+/** The limit of the SQLite library that Marmot uses. An application's library can have a higher one. */
+const MAX_SQLITE_ROW_BYTES = 1_000_000_000;
+/** Publishing a row never takes less memory than this, even if it compresses well. A row that may fit is not held. */
+const LEAST_MEMORY = { copies: 3, otherBytes: 50_000_000 };
+/** This suffices for a node and its broker to publish or apply a row. */
+const AMPLE_MEMORY = { copies: 5, otherBytes: 100_000_000 };
 
 /** Reading has reached an entry that must wait. */
 export class OversizedRowError extends Error {}
@@ -27,11 +37,13 @@ export interface OversizedRowsOptions {
   readonly db: Database;
   readonly problems: Problems;
   readonly getInstalled: () => InstalledState;
+  /** Returns the memory that the node and its broker can use, in bytes. The default includes free swap space. */
+  readonly getMemory?: (() => number) | undefined;
 }
 
 interface HeldRow {
   readonly installed: InstalledState;
-  /** Returns the row's current size, or undefined if it is gone. */
+  /** Returns the row's current size, or undefined if it is gone or need not wait any longer. */
   readonly measure: () => number | undefined;
   readonly bytes: number | undefined;
 }
@@ -62,7 +74,30 @@ export class OversizedRows {
   }
 
   /**
-   * Returns the change to publish for an entry.
+   * Call it before loading an entry with a large value.
+   * @throws OversizedRowError if that would end the process
+   */
+  checkMemory(log: ChangeLog, seq: number, bytes: number): void {
+    const { getInstalled, getMemory = () => getMemoryLimit() + readFreeSwap() } = this.options;
+    const estimate = ({ copies, otherBytes }: typeof LEAST_MEMORY) => copies * bytes + otherBytes;
+    const mayFit = () => bytes <= MAX_SQLITE_ROW_BYTES && estimate(LEAST_MEMORY) <= getMemory();
+    if (mayFit()) return;
+    // A rewind can discard the entry, and swap space can become free. A before-image directly precedes its entry.
+    const measure = () => mayFit() || (log.readOp(seq) ?? log.readOp(seq + 1)) === undefined ? undefined : bytes;
+    const cause = bytes > MAX_SQLITE_ROW_BYTES
+      ? `which exceeds the limit of ${formatBytes(MAX_SQLITE_ROW_BYTES)}. Save this node's writes, and replace it ` +
+        "with a new node"
+      : `which does not fit into ${formatBytes(getMemory())} of memory. Give every node ` +
+        `${formatBytes(estimate(AMPLE_MEMORY))}, and restart Marmot`;
+    this.hold(
+      { installed: getInstalled(), measure, bytes },
+      `Cannot publish the changes of this node: the table ${shorten(log.shape.table)} has a row of ` +
+        `${formatBytes(bytes)}, ${cause}.`,
+    );
+  }
+
+  /**
+   * Returns the change that a device publishes for an entry.
    * @throws OversizedRowError
    */
   fit(change: Change, shape: LogShape): Change {
@@ -78,13 +113,17 @@ export class OversizedRows {
     const [bytes, row] = [measure(), finder?.read(key)];
     const fitted = fits(key) ? replaceLargeValues(change, shape, row) : this.omitByKey(change, shape, key, row);
     if (fitted !== undefined && fits(fitted.values)) return fitted;
-    this.held = { installed, measure, bytes };
     const shownKey = fits(key) ? `, with the key ${shorten(key.map(toDisplayValue).join(", "))}` : "";
     const remedy = row === undefined
       ? "Its key is too large even for a delete, which this node can therefore publish only as a full member."
       : "Delete or shrink that row, and Marmot publishes the other writes.";
     const reason = `Cannot publish the changes of this device: ${OVERSIZED_ROW}. It is in the table ` +
       `${shorten(shape.table)}${shownKey}. ${remedy}`;
+    return this.hold({ installed, measure, bytes }, reason);
+  }
+
+  private hold(row: HeldRow, reason: string): never {
+    this.held = row;
     this.condition.raise(reason, {}, "changes_held");
     throw new OversizedRowError(reason);
   }

@@ -12,6 +12,7 @@ const COLLECT_AFTER_BYTES = 2 * 2 ** 20;
 /** Only a full collection frees a buffer that has survived two minor ones. V8 itself lets 64 MB of them accumulate. */
 const MAX_SURVIVING_BYTES = 6 * 2 ** 20;
 const LARGE_TRANSFER_BYTES = 16 * 2 ** 20;
+export const LARGE_BUFFER_BYTES = 8 * 2 ** 20;
 /** A transfer has ended after this many checks without a collection. */
 const QUIET_CHECKS = 15;
 /** No other collection shrinks the young generation. It takes about 200 ms, so ordinary traffic must not cause it. */
@@ -47,6 +48,16 @@ export function collectBuffers(bytes: number): void {
   if (external - liveBufferBytes < MAX_SURVIVING_BYTES) return;
   v8.gc({ type: "major" });
   liveBufferBytes = process.memoryUsage().external;
+}
+
+/**
+ * Takes the size of one buffer that is about to be allocated. If it is large, this frees the earlier copies of its
+ * contents, which would otherwise add up. The collection takes less time than handling such a buffer.
+ */
+export function makeRoomForBuffer(bytes: number): void {
+  if (bytes < LARGE_BUFFER_BYTES) return;
+  v8.gc?.({ type: "major" });
+  bun?.gc(true);
 }
 
 /** Compacts this thread's heap once a large transfer has ended. Call it about once a second. */

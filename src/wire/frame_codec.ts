@@ -16,7 +16,7 @@
  * because both ends work with rows, and a columnar layout saves little after zstd compression.
  */
 import { constants, zstdCompressSync, zstdDecompressSync } from "node:zlib";
-import { ByteReader, ByteWriter, malformedMessage } from "./bytes.ts";
+import { ByteReader, ByteWriter, concatBytes, malformedMessage } from "./bytes.ts";
 import {
   type Change,
   type Op,
@@ -46,6 +46,10 @@ export const COMPRESS_MIN_BYTES = 2048;
 export const COMPRESS_MAX_BYTES = 64 * 1024 * 1024;
 /** The compressed form is used only if it is at most this fraction of the original size. */
 const COMPRESS_MAX_RATIO = 0.9;
+/** A futile attempt takes twice the section's size in memory, so a large one is compressed only if a sample shrinks. */
+const SAMPLED_MIN_BYTES = 8 * 1024 * 1024;
+const SAMPLE_SLICES = 32;
+const SAMPLE_SLICE_BYTES = 32 * 1024;
 /** The increment by which the output buffer grows during decompression. */
 const DECOMPRESS_CHUNK_BYTES = 1024 * 1024;
 
@@ -240,8 +244,15 @@ function assembleFrame(
 /** Compresses a values section. Returns undefined if it is outside the size limits or compresses poorly. */
 function compress(rows: Uint8Array): Uint8Array | undefined {
   if (rows.length < COMPRESS_MIN_BYTES || rows.length > COMPRESS_MAX_BYTES) return undefined;
+  if (rows.length >= SAMPLED_MIN_BYTES && compress(takeSample(rows)) === undefined) return undefined;
   const packed = zstdCompressSync(rows, COMPRESSION);
   return packed.length <= rows.length * COMPRESS_MAX_RATIO ? packed : undefined;
+}
+
+function takeSample(rows: Uint8Array): Uint8Array {
+  const stride = Math.floor(rows.length / SAMPLE_SLICES);
+  const slice = (_: unknown, index: number) => rows.subarray(index * stride, index * stride + SAMPLE_SLICE_BYTES);
+  return concatBytes(Array.from({ length: SAMPLE_SLICES }, slice));
 }
 
 /**

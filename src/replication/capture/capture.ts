@@ -15,6 +15,7 @@ import type { Clock } from "../../core/runtime_interface.ts";
 import { hashKey, shardForHash } from "../../wire/row_key.ts";
 import type { TablePlacement } from "../../core/broker_interface.ts";
 import { sum } from "../../core/numbers.ts";
+import { LARGE_BUFFER_BYTES, makeRoomForBuffer } from "../../runtime/buffer_collector.ts";
 import { sortParentsFirst } from "../../sqlite/catalog/foreign_keys.ts";
 import { EntryCache } from "./entry_cache.ts";
 import { type ChangeLog, listLoggedTables } from "../../sqlite/changelog/change_log.ts";
@@ -94,6 +95,8 @@ interface CaptureOptions {
   readonly usesLease: () => boolean;
   /** Returns the change to publish for an entry, or throws if it must wait. See oversized_rows.ts. */
   readonly fitChange?: (change: Change, shape: ChangeLog["shape"]) => Change;
+  /** Throws if an entry must wait because it is too large to load. */
+  readonly checkLargeEntry?: (log: ChangeLog, seq: number, bytes: number) => void;
 }
 
 export class Capture {
@@ -503,7 +506,7 @@ export class Capture {
       const source = this.sources.get(table);
       if (source === undefined || after >= end) continue;
       let begun = false;
-      let newest: Change | undefined;
+      let newest: Pick<Change, "seq" | "stamp"> | undefined;
       newPositions.set(table, end);
       if (this.isTableHeld(table)) continue;
       const origins = this.options.ids?.getOrigins(table);
@@ -518,16 +521,21 @@ export class Capture {
         const sent = this.options.fitChange?.(reduced, source.log.shape) ?? reduced;
         const stamp = origins && sent.op === OP_INSERT ? markStamp(sent.stamp, origins.find(sent.seq)) : sent.stamp;
         this.encoder.add(sent.op, sent.seq, stamp, sent.values, sent);
-        newest = change;
+        newest = { seq: change.seq, stamp: change.stamp };
         changes++;
         full = this.encoder.size >= this.frameBytes;
+        if (!full || this.encoder.size < LARGE_BUFFER_BYTES) continue;
+        // Looking for a further entry could load a second large row.
+        newPositions.set(table, change.seq);
+        break;
       }
-      if (newest !== undefined && newest.seq > (this.lastRead.get(table)?.seq ?? 0)) {
-        this.lastRead.set(table, { seq: newest.seq, stamp: newest.stamp });
-      }
+      if (newest !== undefined && newest.seq > (this.lastRead.get(table)?.seq ?? 0)) this.lastRead.set(table, newest);
       if (full) break;
     }
+    makeRoomForBuffer(this.encoder.size);
     const frame = changes > 0 ? this.encoder.finish() : new Uint8Array(0);
+    // The publisher copies the frame into messages.
+    makeRoomForBuffer(frame.length);
     for (const [table, to] of newPositions) reader.position.set(table, to);
     const last = [...batch.ends].every(([table, end]) =>
       (reader.position.get(table) ?? 0) >= end || !this.sources.has(table)
@@ -567,7 +575,8 @@ export class Capture {
 
   private *readEntries(source: LogSource, after: number, to: number): Generator<Change> {
     let read = 0;
-    for (const change of source.log.read(after, to, Number.MAX_SAFE_INTEGER)) {
+    const checkLarge = (seq: number, bytes: number) => this.options.checkLargeEntry?.(source.log, seq, bytes);
+    for (const change of source.log.read(after, to, Number.MAX_SAFE_INTEGER, checkLarge)) {
       if (++read % ENTRIES_PER_CLOCK_CHECK === 0) this.scanIfDue();
       yield change;
     }

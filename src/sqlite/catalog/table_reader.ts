@@ -37,14 +37,22 @@ export class TableReader {
   private rowid: bigint | undefined;
   private key: readonly SqlValue[] | undefined;
 
-  /** @param range If omitted, the whole table is read in an unspecified order. */
+  /**
+   * @param range If omitted, the whole table is read in an unspecified order.
+   * @param maxValueBytes A longer value outside the key is read as NULL, without loading it.
+   */
   constructor(
     private readonly db: Database,
     readonly table: Table,
     private readonly encoding: TextEncoding,
     private readonly range?: KeyRange,
+    maxValueBytes?: number,
   ) {
-    this.selectList = exactColumns(table.columns.map((column) => `t.${id(column)}`));
+    this.selectList = exactColumns(table.columns.map((column) => {
+      const value = `t.${id(column)}`;
+      const isLimited = maxValueBytes !== undefined && !table.key.includes(column);
+      return isLimited ? `iif(octet_length(${value}) > ${maxValueBytes}, NULL, ${value})` : value;
+    }));
     this.key = range?.after;
     if (isCounted(table)) this.counted = new CountedReader(db, table, encoding, range);
     if (table.rowid === undefined || range !== undefined || isCounted(table)) return;

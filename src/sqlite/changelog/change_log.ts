@@ -12,7 +12,7 @@ import {
 import type { Database, Statement } from "../../core/database_interface.ts";
 import { EXIT, MarmotError } from "../../core/errors.ts";
 import { transaction } from "../driver/connection.ts";
-import { EntryReader, type StoredEntry } from "./entry_reader.ts";
+import { EntryReader, type LargeEntryCheck, type StoredEntry } from "./entry_reader.ts";
 import { LazyStatement } from "../driver/lazy_statement.ts";
 import { COLUMNS_TABLE, readMetadata, writeMetadata } from "../catalog/internal_tables.ts";
 import { id, LIMIT } from "../driver/quote.ts";
@@ -156,8 +156,8 @@ export class ChangeLog {
    * Yields up to `limit` entries with `after` < seq ≤ `to`, in order. Entries are read in bounded chunks, so no
    * statement stays open if the caller stops early. An open statement would hold the connection in an old snapshot.
    */
-  *read(after: number, to: number, limit: number): Generator<Change> {
-    for (const chunk of this.readChunks(after, to, limit)) {
+  *read(after: number, to: number, limit: number, checkLarge?: LargeEntryCheck): Generator<Change> {
+    for (const chunk of this.readChunks(after, to, limit, checkLarge)) {
       this.blobs?.fill(chunk, this);
       for (const entry of chunk) yield this.toChange(this.copies?.complete(entry, this.entries) ?? entry);
     }
@@ -168,14 +168,19 @@ export class ChangeLog {
     for (const chunk of this.readChunks(after, to, Infinity)) yield* chunk;
   }
 
-  private *readChunks(after: number, to: number, limit: number): Generator<ClassifiedEntry[]> {
+  private *readChunks(
+    after: number,
+    to: number,
+    limit: number,
+    checkLarge?: LargeEntryCheck,
+  ): Generator<ClassifiedEntry[]> {
     let chunkRows = this.firstChunkRows;
     let beforeImage: StoredEntry | undefined;
     // The first entry's before-image may have the number `after`.
     const imagesPerEntry = this.shape.merge === undefined ? 0 : 1;
     for (let position = after - imagesPerEntry, remaining = limit; remaining > 0;) {
       const wanted = Math.min(chunkRows, remaining + imagesPerEntry);
-      const entries = this.entries.read(position, to, wanted);
+      const { entries, isCut } = this.entries.readSome(position, to, wanted, checkLarge);
       if (entries.length === 0) return;
       let bytes = 0;
       for (const { values } of entries) bytes += estimateBytes(values);
@@ -188,7 +193,7 @@ export class ChangeLog {
         else if (entry.seq > after && remaining-- > 0) chunk.push(this.classify(entry, beforeImage));
       }
       yield chunk;
-      if (entries.length < wanted) return;
+      if (entries.length < wanted && !isCut) return;
       position = entries.at(-1)!.seq;
       chunkRows = Math.min(MAX_CHUNK_ROWS, 4 * chunkRows, rowsWithinTarget);
     }
@@ -273,7 +278,7 @@ export class ChangeLog {
   /** Yields the key of every pending entry. Unlike `read`, this can be called inside a transaction. */
   *readKeys(): Generator<SqlValue[]> {
     for (let position = 0;;) {
-      const entries = this.entries.read(position, Number.MAX_SAFE_INTEGER, FIRST_CHUNK_ROWS);
+      const { entries } = this.entries.readSome(position, Number.MAX_SAFE_INTEGER, FIRST_CHUNK_ROWS);
       if (entries.length === 0) return;
       for (const { values } of entries) yield this.shape.key.map((index) => values[index]!);
       position = entries.at(-1)!.seq;

@@ -4,9 +4,14 @@
  * On Deno, reading text as bytes costs 1 µs per value, a third of all capture work. Text is therefore read as a driver
  * string together with its length in bytes. A string whose UTF-8 length differs was truncated at a NUL, and a string
  * that contains U+FFFD may not have been valid UTF-8. In both cases the entry is read again as bytes.
+ *
+ * An entry with a large value is read alone, so that a backlog of them needs no more memory than one.
  */
 import { SqlText, type SqlValue } from "../../wire/change.ts";
 import type { Database, Row, Statement } from "../../core/database_interface.ts";
+import { sum } from "../../core/numbers.ts";
+import { LARGE_BUFFER_BYTES, makeRoomForBuffer } from "../../runtime/buffer_collector.ts";
+import { PREFIX } from "../catalog/introspect.ts";
 import { LazyStatement } from "../driver/lazy_statement.ts";
 import { LIMIT } from "../driver/quote.ts";
 import { exactColumns, readExact, type TextEncoding } from "../driver/values.ts";
@@ -19,6 +24,9 @@ const POOL_BYTES = 16 * 1024;
 /** Wider tables are read as bytes, because a result has at most 2,000 columns and each string needs two. */
 const MAX_STRING_COLUMNS = 900;
 const REPLACEMENT_CHARACTER = "\ufffd";
+/** Takes the sequence number of an entry with a large value, which the query then skips. */
+const SKIP_FUNCTION = `${PREFIX}skip_entry`;
+const SKIP_OPTIONS = { varargs: true, deterministic: false };
 
 const encoder = new TextEncoder();
 
@@ -30,8 +38,13 @@ export interface StoredEntry {
   readonly values: SqlValue[];
 }
 
+/** Is called before an entry or a before-image with a large value is loaded, and may throw to prevent that. */
+export type LargeEntryCheck = (seq: number, bytes: number) => void;
+
 export class EntryReader {
   private readonly asBytes: Statement;
+  private readonly oneAsBytes: Statement;
+  private readonly selectSizes: Statement;
   private asStrings: Statement;
   /** The columns in which text has been seen. The query must also select their byte lengths. */
   private readonly textColumns = new Set<number>();
@@ -54,11 +67,42 @@ export class EntryReader {
     private readonly encoding: TextEncoding,
   ) {
     this.asBytes = new LazyStatement(db, () => this.buildQuery(exactColumns(columns)));
+    const selectOne = (values: string) => `SELECT ${values} FROM ${log} AS l WHERE seq = ?`;
+    this.oneAsBytes = new LazyStatement(db, () => selectOne(`seq, op, stamp, ${exactColumns(columns)}`));
+    this.selectSizes = new LazyStatement(db, () => selectOne(columns.map((value) => `octet_length(${value})`).join()));
     this.asStrings = this.prepareStringQuery();
   }
 
   /** Returns the first `limit` entries and before-images with `after` < seq ≤ `to`, in order. */
   read(after: number, to: number, limit: number): StoredEntry[] {
+    const { entries, isCut } = this.readSome(after, to, limit);
+    if (!isCut || entries.length === limit) return entries;
+    return [...entries, ...this.read(entries.at(-1)!.seq, to, limit - entries.length)];
+  }
+
+  /** Like `read`, but stops before an entry with a large value, or after it if it is the first. `isCut` is true then. */
+  readSome(
+    after: number,
+    to: number,
+    limit: number,
+    checkLarge?: LargeEntryCheck,
+  ): { readonly entries: StoredEntry[]; readonly isCut: boolean } {
+    let large = Infinity;
+    this.db.function(SKIP_FUNCTION, SKIP_OPTIONS, (seq) => {
+      large = Math.min(large, Number(seq));
+      return 0n;
+    });
+    const small = this.readSmall(after, to, limit);
+    if (large === Infinity) return { entries: small, isCut: false };
+    const entries = small.filter(({ seq }) => seq < large);
+    if (entries.length > 0) return { entries, isCut: true };
+    const bytes = sum(this.selectSizes.get(BigInt(large))!.map(Number));
+    checkLarge?.(large, bytes);
+    makeRoomForBuffer(bytes);
+    return { entries: [this.readAsBytes(large)], isCut: true };
+  }
+
+  private readSmall(after: number, to: number, limit: number): StoredEntry[] {
     const range = [BigInt(after), BigInt(to), BigInt(limit)] as const;
     const isWide = this.columns.length > MAX_STRING_COLUMNS;
     if (isWide || this.encoding !== "UTF-8") return this.asBytes.all(...range).map((row) => this.decodeByteRow(row));
@@ -82,7 +126,10 @@ export class EntryReader {
   }
 
   private buildQuery(values: string): string {
-    return `SELECT seq, op, stamp, ${values} FROM ${this.log} AS l WHERE seq > ? AND seq <= ? AND op <> 0 ORDER BY seq ${LIMIT}`;
+    // SQLite finds a length without loading the value. Unlike OR, a list does not count against the expression's depth.
+    const hasLargeValue = `1 IN (${this.columns.map((value) => `octet_length(${value}) >= ${LARGE_BUFFER_BYTES}`)})`;
+    return `SELECT seq, op, stamp, ${values} FROM ${this.log} AS l WHERE seq > ? AND seq <= ? AND op <> 0
+      AND CASE WHEN op <> 0 AND ${hasLargeValue} THEN ${SKIP_FUNCTION}(seq) ELSE 1 END ORDER BY seq ${LIMIT}`;
   }
 
   private decodeStringRow(row: Row): StoredEntry {
@@ -97,14 +144,14 @@ export class EntryReader {
       const length = this.lengthIndexes[column]!;
       const bytes = length === 0 ? undefined : this.encodeText(value, Number(row[length]));
       if (length === 0) this.textColumns.add(column);
-      else if (bytes === undefined) return this.rereadAsBytes(Number(row[0]));
+      else if (bytes === undefined) return this.readAsBytes(Number(row[0]));
       if (bytes !== undefined) values[column] = new SqlText(bytes);
     }
     return toEntry(row, values);
   }
 
-  private rereadAsBytes(seq: number): StoredEntry {
-    const [row] = this.asBytes.all(BigInt(seq - 1), BigInt(seq), 1n);
+  private readAsBytes(seq: number): StoredEntry {
+    const [row] = this.oneAsBytes.all(BigInt(seq));
     return this.decodeByteRow(row!);
   }
 

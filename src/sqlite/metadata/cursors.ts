@@ -3,7 +3,6 @@
  * last accepted message and write lease state of each origin, and the parts of incomplete batches.
  */
 import type { LastAccepted } from "../../wire/acceptance.ts";
-import { concatBytes } from "../../wire/bytes.ts";
 import type { Database, Statement } from "../../core/database_interface.ts";
 import type { Message } from "../../wire/change.ts";
 import {
@@ -16,6 +15,7 @@ import {
 } from "../catalog/internal_tables.ts";
 import { ADVANCE_WATCHES_SQL } from "../changelog/blob_watches.ts";
 import { LazyStatement } from "../driver/lazy_statement.ts";
+import { FrameAssembler } from "./frame_assembler.ts";
 
 /**
  * A shard's stream position. `digest` and `time` identify the message at that position; `digest` is null before the
@@ -202,18 +202,25 @@ export class CursorStore {
    * @param afterPart skips the frames up to the one with this `part`
    */
   *readBatchFrames(shard: number, { origin, part, frame: last }: Message, afterPart = 0n): Generator<BatchFrame> {
-    let fragments: Uint8Array[] = [];
+    const frame = new FrameAssembler();
     for (let partId = afterPart; part > 1;) {
       const row = this.readPart.get(partId, BigInt(shard), origin);
       if (row === undefined) break;
       partId = row[0] as bigint;
-      fragments.push(row[2] as Uint8Array);
-      if (Number(row[1]) === 1) continue;
-      yield { payload: concatBytes(fragments), part: partId };
-      fragments = [];
+      frame.add(row[2] as Uint8Array, () => this.measureRest(shard, origin, partId, last));
+      if (Number(row[1]) !== 1) yield { payload: frame.take(), part: partId };
     }
-    fragments.push(last);
-    yield { payload: concatBytes(fragments), part: undefined };
+    frame.add(last, () => last.length);
+    yield { payload: frame.take(), part: undefined };
+  }
+
+  /** Returns the size of a frame's fragments from a stored part to the frame's end, which may be in the final message. */
+  private measureRest(shard: number, origin: string, partId: bigint, last: Uint8Array): number {
+    const parts = `FROM ${PARTS_TABLE} WHERE id >= ?1 AND shard = ?2 AND origin = ?3`;
+    const [bytes, continues] = this.db.prepare(
+      `SELECT sum(length(frame)), min(continues) ${parts} AND id <= ifnull((SELECT min(id) ${parts} AND NOT continues), ?4)`,
+    ).get(partId, BigInt(shard), origin, MAX_PART_ID)!;
+    return Number(bytes) + (Number(continues) === 1 ? last.length : 0);
   }
 
   dropParts(shard: number, origin: string): void {

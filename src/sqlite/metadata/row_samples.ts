@@ -59,7 +59,9 @@ export function updateSample(db: Database, table: Table, encoding: TextEncoding)
 
 /** A counted table is read copy by copy, because counting would scan it. */
 function readSampleRows(db: Database, table: Table, encoding: TextEncoding): SqlValue[][] {
-  const rows = new TableReader(db, { ...table, columns: listStoredColumns(table) }, encoding).next(SAMPLE_ROWS);
+  const stored = { ...table, columns: listStoredColumns(table) };
+  // A value may not fit into memory. UTF-16 can take twice the bytes that `isLarge` counts.
+  const rows = new TableReader(db, stored, encoding, undefined, 2 * MAX_SAMPLED_VALUE_BYTES).next(SAMPLE_ROWS);
   return isCounted(table) ? rows.map((row) => [1n, ...row.map((value) => isLarge(value) ? null : value)]) : rows;
 }
 

@@ -38,6 +38,7 @@ export interface CoreNodeOptions {
   readonly backfill?: boolean;
   readonly maxLockMs?: number | undefined;
   readonly frameBytes?: number;
+  readonly getMemory?: () => number;
   /** If true, all rows of a table use one shard, as with UNIQUE constraints. Otherwise, rows are sharded by key. */
   readonly whole?: boolean;
   /** Wraps the node's connection, for example to interleave application writes or to inject lock errors. */
@@ -84,6 +85,7 @@ export class CoreNode {
       nodeSettings: { ...patterns, rowidTables, backfill, maxLockMs: options.maxLockMs },
       shards: options.streams.length,
       frameBytes: options.frameBytes,
+      getMemory: options.getMemory,
       random: { bytes: (length) => Buffer.from(hex(2 * length), "hex") },
       getPlacements: (installed) => buildPlacements(installed, options.whole === true ? "whole" : "rows"),
       onNotApplied: (table, reason) => this.notices.push(`${table}: ${reason}`),

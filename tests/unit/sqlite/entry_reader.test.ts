@@ -5,6 +5,7 @@ import { DatabaseSync } from "node:sqlite";
 import { test } from "node:test";
 import { SqlText, type SqlValue } from "../../../src/wire/change.ts";
 import type { Database } from "../../../src/core/database_interface.ts";
+import { LARGE_BUFFER_BYTES } from "../../../src/runtime/buffer_collector.ts";
 import { openDatabase } from "../../../src/sqlite/driver/connection.ts";
 import { EntryReader } from "../../../src/sqlite/changelog/entry_reader.ts";
 import { Random } from "../../harness/runner/random.ts";
@@ -83,7 +84,12 @@ test("reads all values after a lock interrupts the read that first found text in
     if (locked) throw new Error("database is locked");
     return db.prepare(sql);
   };
-  const reader = new EntryReader({ ...db, prepare } as Database, "log", ["l.a", "l.b"], "UTF-8");
+  const reader = new EntryReader(
+    { ...db, prepare, function: db.function.bind(db) } as Database,
+    "log",
+    ["l.a", "l.b"],
+    "UTF-8",
+  );
   const read = () => reader.read(0, 3, 3).map(({ values }) => values.map(toComparable));
   reader.read(2, 3, 1);
   locked = true;
@@ -92,4 +98,22 @@ test("reads all values after a lock interrupts the read that first found text in
   locked = false;
   assert.deepEqual(read(), [[["text", "61"], ["text", "78"]], [7n, ["text", "610062"]], [7n, ["text", "62"]]]);
   db.close();
+});
+
+test("reads an entry with a large value alone, and asks before it loads that", () => {
+  using db = openDatabase(":memory:");
+  const large = `zeroblob(${LARGE_BUFFER_BYTES})`;
+  db.exec(`CREATE TABLE log(seq INTEGER PRIMARY KEY, op, stamp, a, b);
+    INSERT INTO log VALUES (1, 1, 1, 'a', NULL), (2, 1, 2, 'bc', ${large}), (3, 0, 0, ${large}, NULL),
+      (4, 1, 4, CAST(${large} AS TEXT), NULL), (5, 1, 5, 7, 8)`);
+  const reader = new EntryReader(db, "log", ["l.a", "l.b"], "UTF-8");
+  const checked: number[][] = [];
+  const readAfter = (after: number) => {
+    const { entries, isCut } = reader.readSome(after, 5, 10, (seq, bytes) => checked.push([seq, bytes]));
+    return [entries.map(({ seq }) => seq), isCut];
+  };
+  assert.deepEqual([0, 1, 2, 4].map(readAfter), [[[1], true], [[2], true], [[4], true], [[5], false]]);
+  assert.deepEqual(checked, [[2, LARGE_BUFFER_BYTES + 2], [4, LARGE_BUFFER_BYTES]]);
+  assert.deepEqual(reader.read(0, 5, 10).map(({ seq }) => seq), [1, 2, 4, 5]);
+  assert.deepEqual(reader.read(0, 5, 2).map(({ seq }) => seq), [1, 2]);
 });
