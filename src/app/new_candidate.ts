@@ -5,6 +5,7 @@
 import { formatCommand } from "../core/format.ts";
 import type { StreamReplica } from "../core/change_stream_interface.ts";
 import { runTask, type TaskContext } from "../core/task_runner.ts";
+import { MAX_REPLICA_SILENCE_MS } from "../nats/change_stream.ts";
 import type { NatsBroker } from "../nats/jetstream_broker.ts";
 import { CLUSTER_SIZE, computeReplicaCount } from "../nats/replica_count.ts";
 import { readBrokerWait, writeBrokerWait } from "../state/broker_wait.ts";
@@ -82,7 +83,7 @@ export function describeBrokerWait(
   if (!cluster.ready) return FORMING_CLUSTER;
   const findReplica = ({ key }: BrokerCandidate) => replicas.find(({ server }) => server === servers[key]);
   const others = cluster.members.filter((member) => member.key !== self.key && findReplica(member) !== undefined);
-  // A leader takes some seconds to miss a broker. If several have this node's addresses, those are a shared name.
+  // If several have this node's addresses, those are a shared name.
   const predecessors = others.filter((member) => hasSameAddresses(member, self));
   if (predecessors.length === 1) return `this new node is replacing the former broker of ${predecessors[0]!.name}`;
   const offline = others.find((member) => findReplica(member)!.state === "away");
@@ -92,7 +93,10 @@ export function describeBrokerWait(
   }
   const count = computeReplicaCount(cluster.members.length, size);
   if (replicas.length < count || replicas.some(({ state }) => state !== "current")) return COPYING_STREAMS;
-  if (!cluster.members.some(({ key }) => key === self.key)) return undefined;
+  if (!cluster.members.some(({ key }) => key === self.key)) {
+    // A broker that crashed just before this node started still counts as current.
+    return waitedMs > MAX_REPLICA_SILENCE_MS ? undefined : CHECKING_BROKERS;
+  }
   const isComplete = view !== undefined && view.peers.every((name) => view.running.includes(name)) &&
     isFullyReplicated(view, count);
   return isComplete ? undefined : COPYING_STREAMS;

@@ -1,6 +1,7 @@
 /** Implements a shard's change stream on JetStream. */
 import { setTimeout as sleep } from "node:timers/promises";
 import { jetstream, type JetStreamClient, type JetStreamManager, type StreamInfo } from "@nats-io/jetstream";
+import { millis } from "@nats-io/transport-node";
 import type {
   ChangeStream,
   MessageIdentity,
@@ -35,7 +36,7 @@ const DIGEST_BYTES = 16;
 /** Fraction of the stream's size limit that may be published but not yet read back. Other nodes read slightly later. */
 const MAX_UNREAD_FRACTION = 1 / 4;
 /** Replicas send a heartbeat every second. nats-server takes minutes to call a crashed one offline. */
-const MAX_REPLICA_SILENCE_NS = 5e9;
+export const MAX_REPLICA_SILENCE_MS = 5_000;
 /** nats-server calls a replica current only if it has no lag at all, which is rare while writes continue. */
 const MAX_REPLICA_LAG = 1_000;
 /** Paces a large transfer on a machine with little memory. A broker holds several copies of each message in flight. */
@@ -116,7 +117,7 @@ export class JetStreamChangeStream implements ChangeStream {
     }
     const followers = replicas.map(({ name, current, offline, active, lag = 0 }): StreamReplica => {
       // `active` is 0 for a replica that the leader has never heard from.
-      const isAway = offline || active > MAX_REPLICA_SILENCE_NS || (!current && !active);
+      const isAway = offline || millis(active) > MAX_REPLICA_SILENCE_MS || (!current && !active);
       return { server: name, state: isAway ? "away" : lag > MAX_REPLICA_LAG ? "behind" : "current", isLeader: false };
     });
     return leader ? [{ server: leader, state: "current", isLeader: true }, ...followers] : followers;

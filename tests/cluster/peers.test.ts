@@ -107,7 +107,7 @@ test("nodes with one list and one secret form one cluster, rejoin it, and restor
 
   // The node that created the cluster comes back empty, and is ready only once it has replaced its broker.
   await waitForReplicas(b.path);
-  await a.loseDisk("stop");
+  await a.loseDisk("kill");
   await a.start();
   await a.waitForNotes("a,d");
   assert.equal(listRuns().filter(({ output }) => CREATING.test(output)).length, 1);

@@ -53,8 +53,12 @@ function describeWait(situation: Situation): string {
 
 test("a new node is ready if the cluster has one broker, or all of its brokers are complete", () => {
   assert.equal(describeWait({ members: "", holders: "A" }), "ready");
-  assert.equal(describeWait({}), "ready");
-  assert.equal(describeWait({ namesakes: "ABC" }), "ready");
+  assert.equal(describeWait({ waitedMs: 60_000 }), "ready");
+  assert.equal(describeWait({ namesakes: "ABC", waitedMs: 60_000 }), "ready");
+});
+
+test("a new node without a broker waits until a broker that has just crashed would be missed", () => {
+  assert.match(describeWait({ waitedMs: 1_000 }), /checking whether/);
 });
 
 test("the third node waits until the brokers have formed a cluster, unless the first node plans none", () => {
