@@ -35,7 +35,8 @@ export function computeRevocationProgress(
   const [unconfirmed, offline]: [string[], string[]] = [[], []];
   for (const [gateway, name] of new Map([...hosts, ...inviters].map(({ key, name }) => [key, name]))) {
     if (gateway === key || hasApplied(gateway)) continue;
-    const isRunning = running.some((node) => node.key === gateway || node.name === name);
+    // The first node reports no key. A node that has replaced it can have its name.
+    const isRunning = running.some((node) => node.key === undefined ? node.name === name : node.key === gateway);
     (isAnyApplied && !isRunning && gateway in gateways ? offline : unconfirmed).push(name);
   }
   return { unconfirmed, offline };

@@ -82,6 +82,11 @@ test("a revocation needs the confirmation of every running gateway, and of at le
   assert.deepEqual(progress([report("a", []), b, c]).unconfirmed, ["a", "b", "c"]);
 });
 
+test("a revocation does not wait for a lost gateway whose name another node has taken", () => {
+  const reports = [report("a", []), report("b", [LOST]), report("c", [LOST])];
+  assert.deepEqual(progress(reports, { running: [{ key: NEW, name: "a" }] }), { unconfirmed: [], offline: ["a"] });
+});
+
 test("a gateway of an older version is unconfirmed until the inviter has removed the key", () => {
   const reports = [report("a", [LOST]), report("b", [LOST])];
   assert.deepEqual(progress(reports).unconfirmed, ["c"]);
