@@ -3,5 +3,5 @@ name: marmot
 description: Runs an application on several pods, each with a copy of its SQLite database.
 type: application
 version: 0.13.0
-# A sidecar's application needs the `sleep` action before it stops.
+# The pods use the `sleep` action before they stop.
 kubeVersion: ">=1.30.0-0"

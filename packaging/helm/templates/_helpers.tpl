@@ -27,6 +27,13 @@ app.kubernetes.io/managed-by: {{ toJson .Release.Service }}
 {{ if eq .Values.mode "sidecar" }}{{ int .Values.port }}{{ else if eq (int .Values.port) 8080 }}8081{{ else }}8080{{ end }}
 {{- end }}
 
+{{/* Services and ingresses send requests for some seconds after a pod has begun to stop. */}}
+{{- define "marmot.stopDelay" -}}
+lifecycle:
+  preStop:
+    sleep: { seconds: 5 }
+{{- end }}
+
 {{/* `offline` must not start the pods that the operator has stopped. */}}
 {{- define "marmot.replicas" -}}
 {{- $current := lookup "apps/v1" "StatefulSet" .Release.Namespace .Release.Name }}

@@ -23,7 +23,7 @@ spec:
       {{- end }}
     spec:
       {{- include "marmot.podSettings" . | nindent 6 }}
-      terminationGracePeriodSeconds: 75
+      terminationGracePeriodSeconds: {{ ternary 80 75 $isSite }}
       affinity:
         podAntiAffinity:
           preferredDuringSchedulingIgnoredDuringExecution:
@@ -66,6 +66,7 @@ spec:
             httpGet: { path: /.marmot/health, port: http }
             periodSeconds: 2
             timeoutSeconds: 5
+          {{- include "marmot.stopDelay" . | nindent 10 }}
           {{- with .Values.command }}
           command: {{ include "marmot.literal" (concat (list "marmot" "serve" $.Values.database "--") .) }}
           {{- end }}
@@ -105,10 +106,7 @@ spec:
             {{- end }}
             periodSeconds: 2
             timeoutSeconds: 5
-          # The service sends requests for a moment after the pod has begun to stop.
-          lifecycle:
-            preStop:
-              sleep: { seconds: 3 }
+          {{- include "marmot.stopDelay" . | nindent 10 }}
           {{- end }}
           {{- include "marmot.containerSettings" . | nindent 10 }}
       {{- end }}
