@@ -48,8 +48,7 @@ export class Namespace implements Nodes, AsyncDisposable {
     await this.kubectl("create", "namespace", this.name);
     await this.kubectl("label", "namespace", this.name, "pod-security.kubernetes.io/enforce=restricted");
     // The namespace's service account appears a moment later.
-    await eventually(() => this.apply(JSON.stringify(VISITORS)));
-    await this.kubectl("wait", "--for=condition=Ready", "--timeout=2m", "pod/visitors");
+    await eventually(() => this.#replaceVisitors());
   }
 
   kubectl(...args: string[]): Promise<string> {
@@ -113,6 +112,7 @@ export class Namespace implements Nodes, AsyncDisposable {
 
   /** Runs an action under traffic. Afterwards, `pods` must be ready, replicate and have every confirmed write. */
   async step(kind: "planned" | "unplanned", name: string, action: () => Promise<unknown>, pods = THREE_PODS) {
+    if (kind === "planned") await this.#replaceVisitors();
     await this.traffic.during(kind, name, async () => {
       await action();
       await this.waitForCluster(pods);
@@ -135,6 +135,12 @@ export class Namespace implements Nodes, AsyncDisposable {
 
   async [Symbol.asyncDispose](): Promise<void> {
     await this.kubectl("delete", "namespace", this.name, "--ignore-not-found");
+  }
+
+  /** For two minutes after a failed connection, the kernel sends the same address and port to the same deleted pod. */
+  async #replaceVisitors(): Promise<void> {
+    await runChecked([...this.command, "replace", "--force", "--filename", "-"], JSON.stringify(VISITORS));
+    await this.kubectl("wait", "--for=condition=Ready", "--timeout=2m", "pod/visitors");
   }
 
   async #readPods(): Promise<Pod[]> {
