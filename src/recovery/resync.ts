@@ -274,7 +274,8 @@ export class Resync {
   ): Promise<string | undefined> {
     const { place, problems, runtime, signal, retryDatabase } = this.options;
     const write = (body: (work: ApplyTransaction) => void) => applyTransaction(this.options, replication, body);
-    const reinitialized = shouldReinitialize ? await reinitializeStreams({ db, broker, runtime, signal, write }) : [];
+    const reinitialize = () => reinitializeStreams({ db, broker, runtime, signal, write });
+    const reinitialized = shouldReinitialize ? await retryDatabase(reinitialize) : [];
     if (reinitialized.length > 0) {
       return void problems.recordEvent("streamReinitialized", { streams: reinitialized.join(", ") });
     }

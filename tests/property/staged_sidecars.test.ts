@@ -32,12 +32,12 @@ function readItems(db: DatabaseSync): unknown[] {
 }
 
 /** Starts two sidecars with the table `item`, and kills the second. */
-async function startPair(create = CREATE, { hasHistory = true } = {}) {
+async function startPair(create = CREATE, { hasHistory = true, wal = true } = {}) {
   const [folder, random, lines] = [await tempFolder(), new Random(1), [] as string[]];
   const scenario = {
     ...drawScenario(random, []),
     nodes: 2,
-    wal: true,
+    wal,
     hasHistory,
     defaultSchema: hasHistory ? undefined : "auto" as const,
     features: [],
@@ -63,6 +63,7 @@ async function startPair(create = CREATE, { hasHistory = true } = {}) {
   return {
     server,
     device,
+    lines,
     migrate,
     write: ({ app }: Sidecar, sql: string) => [plain, app].forEach((db) => db.exec(sql)),
     async assertRightAfterReturn() {
@@ -400,6 +401,22 @@ test("a device reports the split if only the broker was restored, and its stream
   await world.run(3 * SETTLE_MS);
   assert.ok(server.alive!.running.status().problems?.some(({ code }) => code === "cluster_split"));
   assert.deepEqual(device.column("SELECT DISTINCT title FROM item"), ["lost"]);
+});
+
+test("a node restarts a truncated stream in one attempt although its reads often find the database locked", async () => {
+  await using pair = await startPair(CREATE, { wal: false });
+  const { server, write, lines, server: { world, world: { broker, stream } } } = pair;
+  stream.clock = () => Math.trunc(world.time.now);
+  const restore = broker.backUp();
+  write(server, "UPDATE item SET title = 'lost'");
+  await world.run(SETTLE_MS);
+  server.disconnect();
+  restore();
+  server.recover();
+  server.alive!.busyReadShare = 0.05;
+  await world.run(12 * SETTLE_MS);
+  assert.deepEqual(lines.filter((line) => line.includes("not yet possible")), []);
+  await pair.assertRightAfterReturn();
 });
 
 test("an old file does not publish the writes that a decision has discarded since", async () => {
