@@ -98,6 +98,10 @@ export class BrokerDisk {
     const lagSql = `SELECT 1 FROM __marmot__cursors WHERE cursor + 1 < ${cluster.stream.state().firstSequence}`;
     this.mayRefuse ||= !hasServer && nodes.some((node) => node.column(lagSql).length > 0);
     if (server !== undefined) return await this.restoreServer(server, random, step);
+    // No member can restart the stream with a change that only a device has.
+    const readEnd = (node: Sidecar) => Number(node.column("SELECT cursor FROM __marmot__cursors")[0]);
+    const membersEnd = Math.max(...nodes.filter(({ isDevice }) => !isDevice).map(readEnd));
+    this.mayRefuse ||= nodes.some((node) => node.isDevice && readEnd(node) > membersEnd);
     const returning = random.below(4) > 0 ? nodes : [random.pick(nodes)];
     // The stream may be restarted without the changes of a node that is away.
     this.mayRefuse ||= returning !== nodes || nodes.some(({ alive }) => alive === undefined);
