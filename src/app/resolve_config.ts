@@ -103,13 +103,15 @@ export async function openConfiguredStore(
   { variables }: ProcessEnvironment,
   user: "node" | "command" = "command",
 ): Promise<Store> {
-  const { dbPath, store, storeKeyId: keyId, storeSecret, storeSecretFile } = effective.config;
+  const { dbPath, store, storeKeyId, storeSecret, storeSecretFile } = effective.config;
   if (store === undefined) {
     throw new MarmotError(
       "Cannot access snapshots: no store is configured. Use --store with a directory or URL.",
       EXIT.usage,
     );
   }
+  // A variable from a Kubernetes Secret includes the final line break of the file that the Secret was created from.
+  const keyId = storeKeyId?.trim();
   const isInFile = storeSecret === undefined && storeSecretFile !== undefined;
   const secret = isInFile ? readSecret(storeSecretFile, nameAsGiven(effective, "storeSecretFile")) : storeSecret;
   const { storePassphraseFile: file } = effective.config;

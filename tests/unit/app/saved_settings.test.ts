@@ -103,6 +103,13 @@ test("secrets are read from the node's files, are not saved, and are not sent to
   assert.equal((await node.request({ store: `webdav://${node.host}/other` })).authorization, undefined);
 });
 
+test("a line break after the store's key ID is ignored", async () => {
+  await using node = await setUp();
+  const variables = { MARMOT_STORE_KEY_ID: "id\n", MARMOT_STORE_SECRET: "geheim" };
+  const { authorization } = await node.request({ store: `s3://bucket?endpoint=http://${node.host}` }, variables);
+  assert.match(authorization!, / Credential=id\//);
+});
+
 test("an S3 store keeps the node's endpoint and region, but uses the caller's key", async () => {
   await using node = await setUp();
   const key = { AWS_ACCESS_KEY_ID: "id", AWS_SECRET_ACCESS_KEY: "geheim" };
