@@ -113,6 +113,16 @@ jobs:
           dist/marmot.exe --version
           npx -y "$DENO" task test --program dist/marmot.exe cli_process cluster/executable
 
+      - name: Run the tour of everyday tasks
+        if: matrix.runtime == 'deno'
+        run: npx -y "$DENO" task test:tour dist/marmot${{ runner.os == 'Windows' && '.exe' || '' }}
+
+      - name: Run the tour on Alpine
+        if: endsWith(matrix.target, '-musl')
+        run: >-
+          docker run --rm --init -v "$PWD:/marmot" -w /marmot oven/bun:1.4.5-alpine
+          bun scripts/tour.ts dist/marmot-bun-${{ matrix.target }}
+
       - name: Add the target to the manifest's file name
         run: mv dist/manifest.json "dist/manifest-${{ matrix.target }}.json"
 
