@@ -1,8 +1,11 @@
 /** Defines the permissions of Marmot's own files, and reads files that may not exist or may be too large. */
 import { Buffer } from "node:buffer";
 import { closeSync, constants, openSync, readFileSync, readSync, statSync } from "node:fs";
+import process from "node:process";
 import { errorCode, errorMessage, EXIT, MarmotError, unlessFailing } from "../core/errors.ts";
 
+/** Windows has access lists instead. The mode that it reports lets everyone write, and must not reach another node. */
+export const HAS_MODES: boolean = process.platform !== "win32";
 /** Marmot's files contain keys and rows, so only their owner has access. */
 export const PRIVATE_FILE_MODE = 0o600;
 export const PRIVATE_DIRECTORY_MODE = 0o700;

@@ -35,7 +35,7 @@ import { readSnapshotLineage } from "../schema/lineage.ts";
 import { scanTableStates } from "../sqlite/copy/table_states.ts";
 import { formatBytes } from "../core/format.ts";
 import { rmSync } from "../runtime/file_entries.ts";
-import { READ_WRITE_BITS } from "../runtime/files.ts";
+import { HAS_MODES, PRIVATE_FILE_MODE, READ_WRITE_BITS } from "../runtime/files.ts";
 import { readFreeBytes } from "../runtime/free_space.ts";
 import { uploadChunks } from "./chunks.ts";
 import { moveEntry } from "../runtime/atomic_file.ts";
@@ -239,7 +239,7 @@ function readSourceInfo(
     // With a rollback journal, the pages are copied first and compacted afterward.
     const neededBytes = journal === "wal" ? usedBytes : bytes + usedBytes;
     const { mode, gid } = statSync(dbPath);
-    const source = { journal, mode: mode & READ_WRITE_BITS, gid, neededBytes };
+    const source = { journal, mode: HAS_MODES ? mode & READ_WRITE_BITS : PRIVATE_FILE_MODE, gid, neededBytes };
     if (hasInternalTables(db)) return { node: readMetadata(db, "id") ?? "", ...source };
     throw new MarmotError(
       `Cannot create a snapshot of ${dbPath}: Marmot has never run on this database. Start Marmot on it once, or copy the file instead.`,

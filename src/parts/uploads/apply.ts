@@ -11,7 +11,14 @@ import type { StoredFile } from "./sqlite/file_tables.ts";
 import type { PlacedFile } from "./sqlite/placed_files.ts";
 import { createOwnedDirectory, giveToOwner, maySetAttributes, setAttributes } from "./attributes.ts";
 import { fallIntoStep } from "./concurrency.ts";
-import { type ContentSource, PERMISSION_BITS, readContent, requireUnchanged, writeTemporary } from "./content.ts";
+import {
+  chooseRowMode,
+  type ContentSource,
+  PERMISSION_BITS,
+  readContent,
+  requireUnchanged,
+  writeTemporary,
+} from "./content.ts";
 import type { SyncContext } from "./context.ts";
 import { isDatabase, isPartlyWritten, listJournalFiles, statWal } from "./database_files.ts";
 import { DivergedDatabaseError, fingerprintFile, isDirectoryPath, isFileError, type Location } from "./directories.ts";
@@ -93,7 +100,7 @@ async function readLocalDigest(file: string, stats: Stats, signal: AbortSignal):
 /** Gives a file that has the stored content its permissions and time. Returns undefined if it must be written anew. */
 function adoptFile(stored: StoredFile, file: string, stats: Stats): Stats | undefined {
   const mode = stored.mode & PERMISSION_BITS;
-  if ((stats.mode & PERMISSION_BITS) === mode && Math.floor(stats.mtimeMs) === stored.modifiedMs) return stats;
+  if (chooseRowMode(stats, stored) === mode && Math.floor(stats.mtimeMs) === stored.modifiedMs) return stats;
   if (stats.nlink > 1 || !maySetAttributes(stats)) return undefined;
   requireUnchanged(file, stats);
   setAttributes(file, mode, stored.modifiedMs);

@@ -12,7 +12,7 @@ import { findKnown } from "./apply.ts";
 import { BlockUpload } from "./block_upload.ts";
 import { writeWhenFree } from "./commits.ts";
 import { batchCalls } from "./concurrency.ts";
-import { ChangedError, PERMISSION_BITS, readContent } from "./content.ts";
+import { ChangedError, chooseRowMode, readContent } from "./content.ts";
 import type { SyncContext } from "./context.ts";
 import { fingerprintFile, parseFingerprint, SkippedError } from "./directories.ts";
 import type { Source } from "./live_databases.ts";
@@ -190,7 +190,7 @@ export class FileCapture {
 
   private async isStored(source: Source, previous?: StoredFile, known?: PlacedFile): Promise<boolean> {
     const { file, stats } = source;
-    if (previous?.size !== stats.size || previous.mode !== (stats.mode & PERMISSION_BITS)) return false;
+    if (previous?.size !== stats.size || previous.mode !== chooseRowMode(stats, previous)) return false;
     // This file system may have rounded the row's time.
     const knownTimes = [previous.modifiedMs, parseFingerprint(known?.fingerprint ?? "").mtimeMs];
     // A checkpoint changes only the time of a database, possibly after another node has taken the lease.
@@ -268,7 +268,7 @@ export class FileCapture {
     try {
       const { digest, complete } = await this.storeBlocks(version, file, stats, previous) ??
         await this.storeChunks(version, file, stats);
-      const [size, mode] = [stats.size, stats.mode & PERMISSION_BITS];
+      const [size, mode] = [stats.size, chooseRowMode(stats, previous)];
       const stored = { path, version, size, digest, mode, modifiedMs: Math.max(0, Math.floor(stats.mtimeMs)) };
       if (defersLastPart) return { stored, complete };
       if (!await writeWhenFree(this.context, complete)) throw new ChangedError();

@@ -21,7 +21,7 @@ import { errorCode } from "../../core/errors.ts";
 import { createDirectoryDurably } from "../../runtime/atomic_file.ts";
 import { collectBuffers } from "../../runtime/buffer_collector.ts";
 import { rmSync } from "../../runtime/file_entries.ts";
-import { closeOnExit, PRIVATE_FILE_MODE } from "../../runtime/files.ts";
+import { closeOnExit, HAS_MODES, PRIVATE_FILE_MODE } from "../../runtime/files.ts";
 import { startWriteBack } from "./write_back.ts";
 import type { FileTables, StoredFile } from "./sqlite/file_tables.ts";
 import { BLOCK_BYTES, type BlockStore } from "./block_store.ts";
@@ -31,6 +31,8 @@ import { requireRoom } from "./space.ts";
 
 /** The set-user-ID and set-group-ID bits are never copied. */
 export const PERMISSION_BITS = 0o777;
+/** The modes of what is created on a system that has none. The directory of `--files` still limits the access. */
+const USUAL_MODES = { file: 0o644, directory: 0o755 };
 /** Temporary files without this prefix were left by an earlier process. */
 export const OWN_TEMPORARY_PREFIX = `${TEMPORARY_PREFIX}${randomUUID().slice(0, 8)}-`;
 const READ_FLAGS = constants.O_RDONLY | constants.O_NOFOLLOW | constants.O_NONBLOCK;
@@ -46,6 +48,12 @@ export class ChangedError extends SkippedError {
   constructor() {
     super("it changes while it is being copied; Marmot keeps trying");
   }
+}
+
+/** Returns the mode for the row of a file or directory. Where the system has none, the stored one stays. */
+export function chooseRowMode(stats: Stats, stored: StoredFile | undefined, bits: number = PERMISSION_BITS): number {
+  if (HAS_MODES) return stats.mode & bits;
+  return stored?.mode ?? USUAL_MODES[stats.isDirectory() ? "directory" : "file"];
 }
 
 /**
@@ -159,7 +167,8 @@ export async function writeTemporary(
     }
     const seconds = toSeconds(stored.modifiedMs);
     futimesSync(descriptor, seconds, seconds);
-    fchmodSync(descriptor, stored.mode & PERMISSION_BITS);
+    // Windows could only make the file read-only, and would then refuse to replace it.
+    if (HAS_MODES) fchmodSync(descriptor, stored.mode & PERMISSION_BITS);
     await syncDescriptor(descriptor);
     return temporary;
   } catch (error) {

@@ -6,7 +6,7 @@ import { readdirSync, statSync } from "node:fs";
 import { untilAborted } from "../../core/async.ts";
 import type { Broker } from "../../core/broker_interface.ts";
 import { jsonKey } from "../../core/registry_client.ts";
-import { PRIVATE_DIRECTORY_MODE } from "../../runtime/files.ts";
+import { HAS_MODES, PRIVATE_DIRECTORY_MODE } from "../../runtime/files.ts";
 import { maySetAttributes } from "./attributes.ts";
 import type { SyncContext } from "./context.ts";
 import { DIRECTORY_MODE, limitMode } from "./directories.ts";
@@ -39,6 +39,7 @@ export class DirectoryModes {
 
   /** Gives the new directories the cluster's modes, and publishes the modes that have changed. */
   async exchange(broker: Broker): Promise<void> {
+    if (!HAS_MODES) return;
     const { directories, signal } = this.context;
     const { registry } = broker.mainDatabase ?? broker;
     for (const [name, root] of directories.roots) {

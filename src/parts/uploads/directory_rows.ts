@@ -7,7 +7,7 @@ import type { StoredFile } from "./sqlite/file_tables.ts";
 import { findKnown, recordPlaced } from "./apply.ts";
 import { createOwnedDirectory, giveToOwner, maySetAttributes, setAttributes } from "./attributes.ts";
 import type { CaptureOptions, Staging } from "./capture.ts";
-import { ChangedError, PERMISSION_BITS } from "./content.ts";
+import { ChangedError, chooseRowMode, PERMISSION_BITS } from "./content.ts";
 import type { SyncContext } from "./context.ts";
 import { fingerprintOf, isDirectoryPath, type Location } from "./directories.ts";
 
@@ -42,7 +42,7 @@ export function stageDirectory(context: SyncContext, path: string, { limit }: Ca
   if (previous?.version !== known?.version) throw new ChangedError();
   syncDirectory(location.parent);
   if (stats === undefined) return { path, previous, stored: undefined, record: () => placed.forget(path) };
-  const stored = toRow(path, stats.mode & (PERMISSION_BITS | STICKY_BIT));
+  const stored = toRow(path, chooseRowMode(stats, previous, PERMISSION_BITS | STICKY_BIT));
   const current = {
     ...stored,
     fingerprint: fingerprintOf(stats),
