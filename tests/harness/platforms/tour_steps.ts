@@ -1,10 +1,10 @@
 /** The everyday tasks of the tour. Those of the cluster continue from each other's state, and need `join` first. */
 import assert from "node:assert/strict";
-import { mkdirSync, readdirSync, readFileSync, rmSync, writeFileSync } from "node:fs";
+import { mkdirSync, readdirSync, readFileSync, rmSync, statSync, writeFileSync } from "node:fs";
 import process from "node:process";
 import { EXIT } from "../../../src/core/errors.ts";
 import { freePort } from "../servers/nats.ts";
-import type { Machine } from "./machine.ts";
+import type { Machine, Platform } from "./machine.ts";
 
 export interface Tour {
   readonly server: Machine;
@@ -14,8 +14,8 @@ export interface Tour {
   readonly isEmulated: boolean;
   /** The items that the cluster must have. */
   readonly items: string[];
-  /** Adds a machine with the node's platform. */
-  addMachine(name: string): Machine;
+  /** Adds a machine, by default with the node's platform. */
+  addMachine(name: string, platform?: Platform): Machine;
 }
 
 export interface Step {
@@ -31,6 +31,7 @@ const LONG_WAIT = ["--timeout", "1h"];
 
 const isMember = ({ role }: Tour) => role === "member";
 const isWindows = ({ node }: Tour) => node.platform.scanner !== undefined;
+const isMixed = (tour: Tour) => isWindows(tour) && tour.server.platform.scanner === undefined;
 /** Wine turns SIGINT into Ctrl-C. On Windows itself, the harness can only kill a program. */
 const canInterrupt = () => process.platform !== "win32";
 
@@ -48,6 +49,7 @@ export const STEPS: Readonly<Record<string, Step>> = {
   scanner: { run: workBesideScanner, appliesTo: isWindows },
   verify: { run: async ({ node }) => void await node.run("verify"), appliesTo: isMember },
   "open-file": { run: startWithOpenFile, isAlone: true, appliesTo: isWindows },
+  permissions: { run: keepPermissions, isAlone: true, appliesTo: isMixed },
   backup: { run: backUpAndRestore, isAlone: true, appliesTo: isMember },
   site: { run: serveSite, isAlone: true, appliesTo: isMember },
 };
@@ -231,6 +233,27 @@ async function startWithOpenFile({ addMachine }: Tour): Promise<void> {
   assert.match(stderr, /Cannot delete \S+starting: another program has it open/);
   assert.doesNotMatch(stderr, /^\s+at /m);
   assert.equal(code, EXIT.database);
+}
+
+/** Windows reports that everyone may write each file, which must not become true on a Linux node. */
+async function keepPermissions(tour: Tour): Promise<void> {
+  await using windows = tour.addMachine("windows");
+  await using linux = tour.addMachine("linux", tour.server.platform);
+  const readMode = (name: string) => (statSync(linux.file(name)).mode & 0o777).toString(8);
+  const waitForFile = (machine: Machine, name: string, content: string) =>
+    machine.eventually(() => assert.equal(readFileSync(machine.file(name), "utf8"), content));
+  await joinServer({ ...tour, server: windows, node: linux, role: "member", items: [] });
+  writeFileSync(linux.file("uploads/private"), "first", { mode: 0o400 });
+  await waitForFile(windows, "uploads/private", "first");
+  mkdirSync(windows.file("uploads/new"));
+  for (const name of ["uploads/private", "uploads/new/file"]) {
+    writeFileSync(windows.file(name), "second");
+    await waitForFile(linux, name, "second");
+  }
+  const names = ["app.db", "uploads/private", "uploads/new", "uploads/new/file"];
+  await linux.eventually(() => assert.deepEqual(names.map(readMode), ["600", "400", "755", "644"]));
+  writeFileSync(linux.file("uploads/private"), "third");
+  await waitForFile(windows, "uploads/private", "third");
 }
 
 async function backUpAndRestore({ addMachine }: Tour): Promise<void> {
