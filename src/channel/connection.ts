@@ -6,6 +6,7 @@
  */
 import { Buffer } from "node:buffer";
 import { connect, type NetConnectOpts } from "node:net";
+import process from "node:process";
 import type { Writable } from "node:stream";
 import { halfClose } from "../runtime/half_close.ts";
 
@@ -58,6 +59,10 @@ export class Connection {
   static open(options: NetConnectOpts, outlivesWrites = false): Promise<Connection> {
     return new Promise((resolve, reject) => {
       const socket = connect(options, () => {
+        // Bun under Wine reports a refused connection as established, and then never closes it.
+        if (process.platform === "win32" && !("path" in options) && socket.remoteAddress === undefined) {
+          return void socket.destroy(Object.assign(new Error("connect ECONNREFUSED"), { code: "ECONNREFUSED" }));
+        }
         if (!("path" in options)) socket.setNoDelay(true);
         const connection = new Connection(socket);
         if (outlivesWrites) interceptWriteErrors(socket, () => connection.isBroken = true);
