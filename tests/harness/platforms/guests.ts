@@ -53,7 +53,7 @@ export async function runWithWine(kit: string, script: string): Promise<boolean>
     cd "$0"; mkdir -p kit
     mount -t proc proc proc; mount --rbind /dev dev; mount --bind -o ro "$1" kit; mount --bind "$2" tmp
     exec chroot . env -i HOME=/root PATH=/usr/bin LANG=C.UTF-8 XDG_RUNTIME_DIR=/tmp WINEDEBUG=-all NO_COLOR=1 \\
-      DENO_NO_UPDATE_CHECK=1 sh -e /tmp/start' '${system}' '${kit}' '${scratch.path}'`);
+      WINEPATH=C:/windows/system32 DENO_NO_UPDATE_CHECK=1 sh -e /tmp/start' '${system}' '${kit}' '${scratch.path}'`);
 }
 
 /** Runs a script in a machine with two cores, whose files are in memory. */
