@@ -28,6 +28,10 @@ export function readForReport<T>(path: string, busyTimeoutMs: number, read: (db:
   } catch (error) {
     if (busyTimeoutMs === 0 || sqliteProblem(error) !== "busy") throw error;
   }
+  return readOnNewConnection(path, busyTimeoutMs, read);
+}
+
+export function readOnNewConnection<T>(path: string, busyTimeoutMs: number, read: (db: Database) => T): T {
   using db = openDatabase(path, { readOnly: true, busyTimeoutMs });
   return read(db);
 }

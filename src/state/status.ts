@@ -49,7 +49,7 @@ import { writeFileAtomic } from "../runtime/atomic_file.ts";
 import { isAlone } from "./alone_marker.ts";
 import { BACKUP_STOP_REASONS, type BackupStop, findBackupStop, readBackupFile, type StoreName } from "./backup_file.ts";
 import { readBrokerWait } from "./broker_wait.ts";
-import { readForReport } from "./report_connection.ts";
+import { readForReport, readOnNewConnection } from "./report_connection.ts";
 import { readRedundancy, type Redundancy } from "./redundancy_file.ts";
 import { listRemoteOverflows, readOverflowSummary, type RemoteOverflow } from "../sqlite/metadata/overflow_summary.ts";
 import { listCopies, listSetAside } from "./set_aside.ts";
@@ -342,7 +342,10 @@ function buildReport<T>(
   const last = written && current && !written.ended ? { ...written, commitWait: undefined, ...current } : written;
   const proxy = readProxyReport(place);
   const files = readBacklogReport(place.dbPath)?.files;
-  const [stored, extra] = readStoredStatus(place, busyTimeoutMs, count, (db) => readExtra(db, last?.shards ?? []));
+  // Only the node's own reports use its connection, so that an observer in its process does not affect it.
+  const read = current === undefined ? readOnNewConnection : readForReport;
+  const readOthers = (db: Database) => readExtra(db, last?.shards ?? []);
+  const [stored, extra] = readStoredStatus(place, read, busyTimeoutMs, count, readOthers);
   const isCurrent = running && last !== undefined && last.ended !== true;
   const starting = isCurrent ? undefined : readStartupStep(place);
   const { problems, mayBeOffline } = current ?? (isCurrent ? last : {});
@@ -451,13 +454,14 @@ const NEVER_REPLICATED: StoredStatus = {
 /** Reads the part of the status that is stored in the database. */
 function readStoredStatus<T>(
   place: NodePlace,
+  read: typeof readForReport,
   busyTimeoutMs: number,
   count: typeof countByScanning,
   readExtra: (db: Database) => T,
 ): [StoredStatus, T | undefined] {
   const path = place.dbPath;
   try {
-    return readForReport<[StoredStatus, T | undefined]>(path, busyTimeoutMs, (db) => {
+    return read<[StoredStatus, T | undefined]>(path, busyTimeoutMs, (db) => {
       if (!hasInternalTables(db)) return [NEVER_REPLICATED, undefined];
       const largeIds = [...readNextIds(db)].map(([table, next]) => ({ table, next: Number(next) }))
         .filter(({ next }) => next >= LARGE_ID_THRESHOLD && Number.isSafeInteger(next));
