@@ -56,3 +56,19 @@ test("a receiver's pending writes are kept if they fit, and are otherwise logged
   const deleted = (await listConflicts(b.path, { table: "price" })).filter(({ loser }) => loser.row?.id === 2);
   assert.deepEqual(deleted.map(({ kind, loser }) => [kind, loser.row?.amount]), [["update/delete", 200]]);
 });
+
+test("a pending update of a UNIQUE value does not undo an edit that follows a migration", async () => {
+  await using cluster = await stageCluster(
+    "CREATE TABLE post(id INTEGER PRIMARY KEY, slug TEXT UNIQUE, text TEXT); INSERT INTO post VALUES (1, 'old', 'first')",
+  );
+  const { nodes: [a, b], plain } = cluster;
+  await b.stop();
+  for (const db of [plain, b.app]) db.exec("UPDATE post SET slug = 'new'");
+  for (const sql of ["CREATE TABLE tag(name); UPDATE post SET text = 'converted'", "UPDATE post SET text = 'edited'"]) {
+    for (const db of [plain, a.app]) db.exec(sql);
+    await cluster.settle();
+  }
+  b.start();
+  await cluster.assertEqual();
+  assert.deepEqual(await listConflicts(b.path, {}), []);
+});

@@ -60,11 +60,11 @@ export class PatchMerge {
 
   run(): void {
     const uncaptured = readUncapturedRows(this.db, this.late, this.patch);
-    this.mergeEntries();
+    this.mergeEntries(uncaptured !== undefined);
     if (uncaptured !== undefined) mergeOwnRows(this.db, this.late, uncaptured);
   }
 
-  private mergeEntries(): void {
+  private mergeEntries(hasUncapturedWrites: boolean): void {
     const { db, patch, finder } = this;
     if (this.log.lowest() === undefined) {
       return this.writeUncaptured(() => {
@@ -81,7 +81,7 @@ export class PatchMerge {
     this.mergeReplacedRows();
     const displaced = exposed.filter((row) => finder.read(row.key) === undefined || row.entries.every(isUnlisted));
     if (displaced.length > 0) this.writeUncaptured(() => displaced.forEach((row) => this.putBack(row, row.values!)));
-    correctEntries(db, this.table, this.encoding, this.log.shape.merge);
+    correctEntries(db, this.table, this.encoding, this.log.shape.merge, !hasUncapturedWrites);
   }
 
   private mergeUpdatedRows(): void {

@@ -12,17 +12,20 @@ import { findDisplacedKeys } from "./displaced_keys.ts";
 import { EntryWriter } from "./entry_writer.ts";
 import { ChangeLogMigrator } from "./log_migration.ts";
 import { recaptureRows } from "./recapture_rows.ts";
+import { markEntries } from "./stamp_marks.ts";
 import { OP_BEFORE_IMAGE, OP_MERGED_UPDATE, OP_WITHDRAWN } from "./update_classifier.ts";
 
 /**
  * Logs the values again that the pending entries would undo. With column merge it logs no others, because those would
  * overwrite the concurrent updates of other nodes.
+ * @param areRemote true if those values have come from other nodes, whose later changes must therefore replace them
  */
 export function correctEntries(
   db: Database,
   table: Table,
   encoding: TextEncoding,
   merge: MergeRules | undefined,
+  areRemote = false,
 ): void {
   const shape = { ...table, table: table.name, key: table.keyIndexes, merge, backfilledThrough: new Map() };
   const log = new ChangeLog(db, { ...shape, affinities: [] }, encoding);
@@ -47,6 +50,7 @@ export function correctEntries(
     if (row && published && merge) {
       writer.add({ op: OP_BEFORE_IMAGE, values: published });
       writer.add({ op: OP_MERGED_UPDATE, values: row });
+      if (areRemote) markEntries(db, table.name, log.highest() - 1, "merge");
     } else recaptureRows(db, table, [key], encoding);
   }
   new ChangeLogMigrator(db).recaptureDisplacedRows(table, table.uniques, patches);
