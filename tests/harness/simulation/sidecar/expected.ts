@@ -8,7 +8,8 @@
  * - a write without triggers beside a rebuild, a repeated backfill or a resync, and other nodes' edits of the columns
  *   that a migration has filled in that row;
  * - an edit of a value that a repeated migration writes too;
- * - a delete of a text key in a rebuilt table.
+ * - a delete of a text key in a rebuilt table;
+ * - an edit of a row to which another node has moved a UNIQUE value before it applied an image.
  *
  * A migration's image and a resync copy rows instead of applying each change. A child that was inserted while another
  * node deleted its parent may therefore stay an orphan after an image. After a resync, it may stay only if its action
@@ -17,10 +18,10 @@
  * A restored node may leave writes in the copy that its status names, if it cannot tell whether it has published them.
  * Its new reference to a renumbered row may have the right parent only in that copy.
  *
- * The generators avoid two further cases. Beside repeated migrations and writes without triggers, they treat an update
- * of a UNIQUE column as a write of its whole row. And because a repeated migration could double the row, no migration
- * inserts a row under an ID that a rebuild has freed, or drops a column of a row that an earlier, repeatable migration
- * has inserted.
+ * The generators avoid two further cases. Beside repeated migrations, writes without triggers and a restored server,
+ * they treat an update of a UNIQUE column as a write of its whole row. And because a repeated migration could double the
+ * row, no migration inserts a row under an ID that a rebuild has freed, or drops a column of a row that an earlier,
+ * repeatable migration has inserted.
  */
 import type { Release } from "./releases.ts";
 import { CONTESTED_SLUGS, COUNTER, MISSING_PARENT, PARENT } from "./schema.ts";
@@ -185,6 +186,13 @@ export class Expected {
     return writer !== undefined && this.discarded.has(writer);
   }
 
+  /** Returns the node that has given a row the UNIQUE value that another row has had in this round. */
+  private findMover(row: ExpectedRow): string | undefined {
+    const { allowed: [slug = null] = [], writer } = row.cells.get("slug") ?? {};
+    const hasHadValue = (other: ExpectedRow) => other !== row && other.cells.get("slug")?.former.includes(slug);
+    return slug !== null && this.list(row.table).some(hasHadValue) ? writer : undefined;
+  }
+
   /** Only the documented losses are excused, and they must be logged. */
   private compareRow(
     row: ExpectedRow,
@@ -224,7 +232,8 @@ export class Expected {
         );
       const isAhead = isRebuiltBesideImage && this.laterReleases.length > 0;
       const isBesideEdit = writer !== undefined && row.unloggedWriters.values().some((other) => other !== writer);
-      const mayLose = (isUncaptured && (mayLoseUncaptured || isAhead)) || isRepeatedLater ||
+      const isBesideMove = this.hasImage && writer !== undefined && (this.findMover(row) ?? writer) !== writer;
+      const mayLose = (isUncaptured && (mayLoseUncaptured || isAhead)) || isRepeatedLater || isBesideMove ||
         (this.filledTwice.has(column) && (isUncaptured || isLateRow || isMissedRow || isBesideEdit));
       return [[difference, mayLose && [...former, MISSING_PARENT].includes(value), column]];
     });

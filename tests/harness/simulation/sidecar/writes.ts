@@ -146,7 +146,8 @@ class Write {
   private isWritable({ row, seen }: VisibleRow, columnId: string): boolean {
     const { node: { name }, cluster } = this;
     const isFree = (id: string) => id === COUNTER || row.isWritable(id, name, seen);
-    if (!cluster.mergesUniqueUpdates && columnId === UNIQUE_COLUMN) return row.cells.keys().every(isFree);
+    const isMerged = cluster.mergesUniqueUpdates && row.restored === undefined;
+    if (!isMerged && columnId === UNIQUE_COLUMN) return row.cells.keys().every(isFree);
     return row.isWritable(columnId, name, seen) &&
       (cluster.mergesUniqueUpdates || row.table !== PARENT || isFree(UNIQUE_COLUMN));
   }
