@@ -19,6 +19,8 @@ import { hasSameAddresses } from "../broker/autocluster/placement.ts";
 const POLL_INTERVAL_MS = 1_000;
 /** The first node usually plans a cluster within a second, but its options can rule that out without a sign of it. */
 const PLANNING_TIMEOUT_MS = 10_000;
+/** The first node probes again every 30 seconds, and DNS often takes as long to learn the name of a new container. */
+const OBSTACLE_TIMEOUT_MS = 120_000;
 const FORMING_CLUSTER = "this new node waits until three brokers have formed a cluster";
 const CHECKING_BROKERS = "this new node is checking whether the cluster needs its broker";
 const COPYING_STREAMS = "this new node waits until every broker has a copy of the streams";
@@ -31,6 +33,8 @@ export interface BrokerState {
   readonly view: ClusterView | undefined;
   /** The time since this node connected. */
   readonly waitedMs: number;
+  /** True with --peers. Such nodes are meant to reach each other, whereas an invited one may be behind NAT for good. */
+  readonly listsPeers: boolean;
 }
 
 /** Starts the wait if the node has never been a candidate. Call it before the node configures its gateway. */
@@ -44,12 +48,14 @@ export async function followBrokerWait(
   local: LocalBroker,
   getConnection: () => NatsBroker,
   { dbPath, folder }: DatabasePaths,
+  listsPeers: boolean,
   { runtime, signal }: TaskContext,
 ): Promise<void> {
   if (readBrokerWait(folder) === undefined) return;
   const [ended, start] = [new AbortController(), runtime.clock.now()];
   const run = async () => {
-    const state = await readBrokerState(local, getConnection(), runtime.clock.now() - start);
+    const waitedMs = runtime.clock.now() - start;
+    const state = { ...await readBrokers(local, getConnection()), waitedMs, listsPeers };
     const reason = describeBrokerWait(local.describe(), state, dbPath);
     if (signal.aborted) return;
     if (reason !== undefined && reason !== readBrokerWait(folder)) runtime.log.info("not ready yet", { reason });
@@ -60,25 +66,29 @@ export async function followBrokerWait(
   await runTask(task, { runtime, signal: AbortSignal.any([signal, ended.signal]) });
 }
 
-async function readBrokerState(
+async function readBrokers(
   { server }: LocalBroker,
   { registry, streams }: NatsBroker,
-  waitedMs: number,
-): Promise<BrokerState> {
+): Promise<Pick<BrokerState, "topology" | "replicas" | "view">> {
   const [topology, replicas] = await Promise.all([readTopology(registry), streams[0]!.replicas!()]);
   await using inspector = topology.cluster?.ready ? server && new ClusterInspector(server) : undefined;
-  return { topology, replicas, view: await inspector?.fetchSettledView(), waitedMs };
+  return { topology, replicas, view: await inspector?.fetchSettledView() };
 }
 
 /** Returns why the node `self` must not be ready yet, or undefined if the cluster is as redundant as it is meant to be. */
 export function describeBrokerWait(
   self: BrokerCandidate,
-  { topology, replicas, view, waitedMs }: BrokerState,
+  { topology, replicas, view, waitedMs, listsPeers }: BrokerState,
   dbPath: string,
 ): string | undefined {
-  const { cluster, servers, single, size } = topology;
+  const { cluster, servers, single, size, obstacle } = topology;
   if (single) return undefined;
-  if (cluster === undefined) return waitedMs < PLANNING_TIMEOUT_MS ? describePlanning(self, topology) : undefined;
+  if (cluster === undefined) {
+    if (listsPeers && obstacle !== undefined && waitedMs < OBSTACLE_TIMEOUT_MS) {
+      return `${FORMING_CLUSTER}: ${obstacle}`;
+    }
+    return waitedMs < PLANNING_TIMEOUT_MS ? describePlanning(self, topology) : undefined;
+  }
   // Until the plan is ready, the other brokers cannot continue without the first one, even if they have its streams.
   if (!cluster.ready) return FORMING_CLUSTER;
   const findReplica = ({ key }: BrokerCandidate) => replicas.find(({ server }) => server === servers[key]);

@@ -151,6 +151,9 @@ async function takeOver(release: Release): Promise<void> {
   await release.marmot("app-offline", "cluster", "take-over", DATABASE, "--force");
   await release.deploy({ offline: "" });
   await release.scale(3);
+  // Ready pods must not depend on the broker that was taken over.
+  await release.waitForReady();
+  await release.deleteWithVolumes("app-1");
   await release.waitForCluster();
   await release.step("planned", "writing after the takeover", () => Promise.resolve());
 }

@@ -17,11 +17,13 @@ interface Situation {
   readonly offers?: string;
   readonly isForming?: boolean;
   readonly waitedMs?: number;
+  readonly obstacle?: string;
+  readonly listsPeers?: boolean;
 }
 
 function describeWait(situation: Situation): string {
   const { members = "ABC", holders = members, away = "", namesakes = "", own } = situation;
-  const { offers = "N", isForming = false, waitedMs = 0 } = situation;
+  const { offers = "N", isForming = false, waitedMs = 0, obstacle, listsPeers = false } = situation;
   const describe = (key: string) => ({
     key,
     name: key,
@@ -30,6 +32,7 @@ function describeWait(situation: Situation): string {
   });
   const topology = parseTopology(JSON.stringify({
     offers: [...offers].map(describe),
+    obstacle,
     cluster: members === ""
       ? undefined
       : { id: "", digest: "", users: [], ready: !isForming, members: [...members].map(describe) },
@@ -48,7 +51,7 @@ function describeWait(situation: Situation): string {
     running: [...holders],
     streams: [{ name: "registry", leader: "B", replicas: { B: "current", C: "current", N: own } }],
   };
-  return describeBrokerWait(describe("N"), { topology, replicas, view, waitedMs }, "app.db") ?? "ready";
+  return describeBrokerWait(describe("N"), { topology, replicas, view, waitedMs, listsPeers }, "app.db") ?? "ready";
 }
 
 test("a new node is ready if the cluster has one broker, or all of its brokers are complete", () => {
@@ -67,6 +70,16 @@ test("the third node waits until the brokers have formed a cluster, unless the f
   assert.match(describeWait({ ...standalone, offers: "BN" }), /formed a cluster/);
   assert.match(describeWait({ members: "ABN", own: "current", isForming: true, waitedMs: 60_000 }), /formed a cluster/);
   assert.equal(describeWait({ ...standalone, offers: "BN", waitedMs: 60_000 }), "ready");
+});
+
+test("only a node with --peers waits while the first node cannot reach a candidate, and not forever", () => {
+  const unreachable = { members: "", holders: "A", offers: "BN", obstacle: "A cannot reach N" };
+  assert.equal(describeWait(unreachable), "ready");
+  assert.match(
+    describeWait({ ...unreachable, listsPeers: true, waitedMs: 60_000 }),
+    /formed a cluster: A cannot reach N/,
+  );
+  assert.equal(describeWait({ ...unreachable, listsPeers: true, waitedMs: 600_000 }), "ready");
 });
 
 test("a new node waits for an offline broker, and names the command that replaces it", () => {
