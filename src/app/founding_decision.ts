@@ -3,7 +3,7 @@
  * docs/internals/broker.md explains why two nodes never both create one.
  */
 import { randomUUID } from "node:crypto";
-import type { PeerAnswer } from "../broker/gateway/peer_secret.ts";
+import type { Holdings, PeerAnswer } from "../broker/gateway/peer_secret.ts";
 import type { PeerReply } from "../broker/gateway/peer_survey.ts";
 
 export type MemberReply = Extract<PeerReply, { state: "member" }>;
@@ -19,10 +19,10 @@ export class WaitingNode {
   readonly #id = randomUUID();
   #isFounding = false;
 
-  constructor(private readonly hasRows: () => boolean) {}
+  constructor(private readonly getHoldings: () => Holdings) {}
 
   answer(): PeerAnswer {
-    return { state: this.#isFounding ? "founding" : "none", id: this.#id, hasRows: this.hasRows() };
+    return { state: this.#isFounding ? "founding" : "none", id: this.#id, ...this.getHoldings() };
   }
 
   /** @param survey asks every listed node, which includes this one */
@@ -68,7 +68,6 @@ function chooseCluster(members: readonly MemberReply[]): FoundingDecision {
   return wait(`${first!.address} and ${other.address} belong to different clusters. Stop the one that is out of date`);
 }
 
-/** A node with rows comes first, because a cluster that started without them would reject its database. */
 function electFounder(waiting: readonly WaitingReply[], ownId: string): FoundingDecision {
   // A name for several nodes may be incomplete, so the others are certain to ask only a node with a name of its own.
   const named = waiting.filter(({ name, id }) => waiting.every((other) => other.name !== name || other.id === id));
@@ -77,11 +76,51 @@ function electFounder(waiting: readonly WaitingReply[], ownId: string): Founding
     const alias = named.find((other) => other.id === id && other.name !== name);
     if (alias !== undefined) return wait(`${name} and ${alias.name} lead to the same node, so another may be missing`);
   }
-  const founder = [...named, ...waiting].find(({ hasRows }) => hasRows) ?? named[0] ?? waiting[0]!;
+  const founder = selectFounder(waiting, named);
+  const stored = waiting.find(mayHaveBackup);
+  if (stored !== undefined && hasData(founder) && founder.backup !== "declined") {
+    const holders = Map.groupBy([...named, ...waiting].filter(hasData), ({ id }) => id);
+    return wait(describeChoice([...holders.values()].map(([first]) => first!.address), stored));
+  }
   if (!named.includes(founder)) {
     return wait(`${founder.address} cannot create the cluster, because --peers has no name that leads only to it`);
   }
   return founder.id === ownId ? { action: "found" } : wait(`${founder.address} is to create the cluster`);
+}
+
+/** A cluster that started without a node's data would reject or replace its database. */
+function selectFounder(waiting: readonly WaitingReply[], named: readonly WaitingReply[]): WaitingReply {
+  const preferences: ((reply: WaitingReply) => boolean)[] = [
+    hasData,
+    ({ backup }) => backup === "declined",
+    ({ backup }) => backup === "found",
+    ({ backup }) => backup === "unknown",
+    ({ contents }) => contents === "rows",
+    (reply) => named.includes(reply),
+    ({ contents }) => contents === "schema",
+    ({ contents }) => contents === "uploads",
+  ];
+  let candidates = waiting;
+  for (const isPreferred of preferences) {
+    if (candidates.some(isPreferred)) candidates = candidates.filter(isPreferred);
+  }
+  return candidates[0]!;
+}
+
+/** Uploads do not count, because a joining node adds them to the cluster's. */
+function hasData({ contents }: Holdings): boolean {
+  return contents === "rows" || contents === "unreplicated data";
+}
+
+function mayHaveBackup({ backup }: Holdings): boolean {
+  return backup === "found" || backup === "unknown";
+}
+
+/** Only the operator knows whether a file is an image's initial database, or newer than the backup. */
+function describeChoice(holders: readonly string[], { address, backup }: WaitingReply): string {
+  const store = backup === "found" ? "the store has a backup" : `${address} cannot check its store for a backup`;
+  return `there is a database with data on ${holders.join(", ")}, and ${store}. To restore the backup, move those ` +
+    "databases and their -wal files elsewhere. To keep one node's data instead, start that node once with --start-over";
 }
 
 function wait(reason: string): FoundingDecision {

@@ -9,24 +9,22 @@ import type { EffectiveConfig } from "../config/effective.ts";
 import type { Config } from "../config/options.ts";
 import { BrokerUnreachableError, EXIT, MarmotError } from "../core/errors.ts";
 import { waitForBroker } from "../core/retry.ts";
-import type { Log, Runtime } from "../core/runtime_interface.ts";
+import type { Log } from "../core/runtime_interface.ts";
 import { resolveDatabasePaths } from "../state/database_paths.ts";
 import { readFormerMember, readMemberFile, writeMemberFile } from "../state/membership_file.ts";
 import { readFormerNode } from "../state/metadata_backup.ts";
 import { selectMembers } from "./founding_decision.ts";
 import { type MemberConnection, resolveMembership } from "./join_by_invitation.ts";
 import { getGatewayAddress, listAdvertisedAddresses } from "./local_addresses.ts";
+import type { HoldingsContext } from "./node_holdings.ts";
 import { searchPeers } from "./peer_search.ts";
 
 /** Kept short, because a member's start waits for it. */
 const MEMBER_SURVEY_TIMEOUT_MS = 2_000;
 
-interface PeerStart {
-  readonly given: EffectiveConfig;
+interface PeerStart extends HoldingsContext {
   /** See `StartRequest`. */
   readonly isTransient?: boolean;
-  readonly runtime: Runtime;
-  readonly signal: AbortSignal;
 }
 
 /** An invitation or an external server takes precedence over the list. */
@@ -52,7 +50,7 @@ export async function resolvePeerMembership(start: PeerStart): Promise<MemberCon
   }
   const mayFound = !hasCluster && !isTransient && config.broker === "auto";
   const enter = async () => {
-    const members = await searchPeers(config, mayFound, runtime, signal);
+    const members = await searchPeers(start, mayFound);
     if (members === "found") return void log.info("no listed node has a cluster; creating one");
     // The membership keeps these addresses. A node's first one is its own name, if the list has that before a group's.
     const gateways = Map.groupBy(members, ({ authority }) => authority).values().map(([first]) => first!.address);

@@ -6,21 +6,16 @@ import type { JoinResponse } from "../broker/gateway/protocol.ts";
 import { parseJoinRequest } from "../broker/gateway/server.ts";
 import { startTlsProxy, type TlsProxy } from "../broker/gateway/tls_proxy.ts";
 import { formatHostPort, type HostPort } from "../broker/server/server_config.ts";
-import type { Config } from "../config/options.ts";
 import { BrokerUnreachableError, errorMessage, EXIT, MarmotError, unlessFailing } from "../core/errors.ts";
 import { waitForBroker } from "../core/retry.ts";
-import type { Runtime } from "../core/runtime_interface.ts";
-import { isBlank } from "../sqlite/copy/file_comparison.ts";
-import { retryDatabase } from "../sqlite/driver/retry.ts";
-import { hasFile, lockForStart, withDatabase } from "../state/data_directory.ts";
+import { lockForStart } from "../state/data_directory.ts";
 import { resolveDatabasePaths } from "../state/database_paths.ts";
 import { markStarting, recordStartupWait } from "../state/startup.ts";
 import { type MemberReply, WaitingNode } from "./founding_decision.ts";
 import { getGatewayAddress } from "./local_addresses.ts";
+import { type HoldingsContext, readHoldings } from "./node_holdings.ts";
 
 const WAIT_MESSAGE = "waiting for the listed nodes";
-
-export type PeerConfig = Pick<Config, "dbPath" | "peers" | "peerSecretFile" | "brokerAddr">;
 
 /**
  * Waits without a deadline. The node no longer answers once this has returned.
@@ -29,31 +24,26 @@ export type PeerConfig = Pick<Config, "dbPath" | "peers" | "peerSecretFile" | "b
  * @throws MarmotError if the secret, the data directory or the gateway's address is unusable
  */
 export async function searchPeers(
-  config: PeerConfig,
+  context: HoldingsContext,
   mayFound: boolean,
-  runtime: Runtime,
-  signal: AbortSignal,
 ): Promise<readonly MemberReply[] | "found"> {
-  const { clock, log } = runtime;
+  const { given: { config }, runtime: { clock, log }, signal } = context;
   let secret = readPeerSecret(config.peerSecretFile!);
   const place = { ...resolveDatabasePaths(config.dbPath!), created: false };
   await using stack = new AsyncDisposableStack();
   // Otherwise this process could answer that it has no cluster while another one joins with the same disk.
   stack.adopt(lockForStart(place, `${place.dbPath}: another Marmot process is using it`), (lock) => lock.release());
   stack.use(markStarting(place.folder, log, WAIT_MESSAGE));
-  const readIsBlank = () => withDatabase(place.dbPath, { keepsEmptyWal: true }, isBlank);
-  const checkRows = async () =>
-    hasFile(place.dbPath) && !await retryDatabase(readIsBlank, place.dbPath, runtime, signal);
-  let hasRows = await checkRows();
-  const node = new WaitingNode(() => hasRows);
+  let holdings = await readHoldings(context);
+  const node = new WaitingNode(() => holdings);
   if (mayFound) {
     const answer = (question: unknown) => answerQuestion(question, secret, () => node.answer());
     stack.adopt(await listenForQuestions(getGatewayAddress(config), answer), (listener) => listener.close());
   }
   const decide = async () => {
-    // The operator may correct the secret, or provide a database, while the node waits.
+    // The operator may correct the secret, or provide or remove a database, while the node waits.
     secret = readPeerSecret(config.peerSecretFile!);
-    hasRows ||= await checkRows();
+    holdings = await readHoldings(context, holdings);
     const decision = await node.decide(() => surveyPeers(config.peers, secret, signal));
     signal.throwIfAborted();
     if (decision.action === "wait") throw new BrokerUnreachableError(decision.reason);

@@ -93,7 +93,7 @@ export const configSchema = v.object({
   startOver: option(boolean(), {
     group: DATABASE,
     node: true,
-    help: "start with an empty database despite a backup, or without a lost data directory; files and backups are kept",
+    help: "start without restoring a backup, or without a lost data directory; files and backups are kept",
   }),
   wal: option(boolean(), {
     group: DATABASE,

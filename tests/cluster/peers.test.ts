@@ -1,7 +1,7 @@
 /** Follows a cluster whose nodes all have the same list of peers and the same secret, through the loss of their disks. */
 import assert from "node:assert/strict";
 import { randomBytes } from "node:crypto";
-import { mkdirSync, writeFileSync } from "node:fs";
+import { mkdirSync, renameSync, writeFileSync } from "node:fs";
 import { dirname, join } from "node:path";
 import { DatabaseSync } from "node:sqlite";
 import { test } from "node:test";
@@ -117,7 +117,12 @@ test("nodes with one list and one secret form one cluster, rejoin it, and restor
   await b.run("snapshot");
   // A node that stops after the majority would wait for its backup.
   await Promise.all([a, b, c].map((machine) => machine.loseDisk("kill")));
+  // One machine returns with an old file, which must not replace the backup.
+  mkdirSync(dirname(c.path));
+  c.write("CREATE TABLE note(id TEXT PRIMARY KEY); INSERT INTO note VALUES ('old')");
   await Promise.all([a, b, c].map((machine) => machine.start()));
+  await a.marmot.waitFor(`data on ${c.address}, and the store has a backup`);
+  renameSync(c.path, `${c.path}.old`);
   await a.marmot.waitFor(/restored the backup/);
   for (const machine of [a, b, c]) await machine.waitForNotes("a,d");
   assert.equal(listRuns().filter(({ output }) => CREATING.test(output)).length, 2);

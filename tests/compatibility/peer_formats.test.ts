@@ -13,7 +13,7 @@ const { secret, invitation, question, answers, voucher, access } = JSON.parse(
 
 test("exchanges the same questions and answers", () => {
   const expected = [
-    { state: "none", id: "id", hasRows: true },
+    { state: "none", id: "id", contents: "rows", backup: "found" },
     { state: "member", authority: "certificate", cluster: "cluster", isRevoked: false },
   ] as const;
   for (const [index, answer] of expected.entries()) {

@@ -1,12 +1,13 @@
 /**
  * Runs the founding decision of --peers on a model of machines that start at once, crash, lose their disks and are
- * partitioned, while any step can take very long. The disks must never hold two clusters.
+ * partitioned, while any step can take very long. The disks must never hold two clusters, and a new cluster must
+ * ignore neither the backup nor the data on a disk.
  */
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { setImmediate } from "node:timers/promises";
 import { type MemberReply, WaitingNode } from "../../src/app/founding_decision.ts";
-import type { PeerAnswer } from "../../src/broker/gateway/peer_secret.ts";
+import type { Holdings, PeerAnswer } from "../../src/broker/gateway/peer_secret.ts";
 import type { PeerReply } from "../../src/broker/gateway/peer_survey.ts";
 import { Random } from "../harness/runner/random.ts";
 import { forEachSeed } from "../harness/runner/seeds.ts";
@@ -14,17 +15,24 @@ import { forEachSeed } from "../harness/runner/seeds.ts";
 const FAULTY_STEPS = 1_000;
 const RECOVERY_STEPS = 2_000;
 const MAX_DELAY_EXPONENT = 10;
+const CONTENTS = ["uploads", "schema", "unreplicated data", "rows"] as const;
 
 /** Its identity changes with each start, which cancels the steps of the previous process. */
 interface Process {
   waiting?: WaitingNode | undefined;
+  /** What it found before its latest survey. */
+  holdings?: Holdings;
 }
 
 interface Machine {
   readonly name: string;
   /** The cluster whose membership is on the disk. */
   cluster?: string | undefined;
-  hasRows: boolean;
+  contents: Holdings["contents"];
+  /** It has had data from the beginning. Data that arrives later may come too late for a survey. */
+  keepsFirstData: boolean;
+  startsOver: boolean;
+  readonly hasStore: boolean;
   process: Process;
   /** Only machines on the same side of the partition reach each other. */
   side: number;
@@ -35,15 +43,25 @@ class World {
   #steps: { readonly time: number; readonly run: () => void }[] = [];
   #now = 0;
   #founded = 0;
+  #isStoreReadable = true;
+  readonly #hasBackup: boolean;
+  readonly #violations: string[] = [];
 
   constructor(private readonly random: Random) {
+    this.#hasBackup = random.below(2) === 0;
     this.machines = [..."abcd".slice(0, 2 + random.below(3))].map((name) => ({
       name,
-      hasRows: false,
+      contents: random.pick(["nothing", ...CONTENTS] as const),
+      keepsFirstData: false,
+      startsOver: false,
+      hasStore: random.below(4) > 0,
       process: {},
       side: 0,
     }));
-    for (const machine of this.machines) this.#restart(machine);
+    for (const machine of this.machines) {
+      machine.keepsFirstData = hasData(machine);
+      this.#restart(machine);
+    }
   }
 
   async advance(): Promise<void> {
@@ -54,14 +72,16 @@ class World {
     await setImmediate();
     const clusters = new Set(this.machines.flatMap(({ cluster }) => cluster ?? []));
     assert.ok(clusters.size <= 1, `the disks hold ${[...clusters].join(" and ")}`);
+    assert.deepEqual(this.#violations, []);
   }
 
   injectFault(): void {
     const machine = this.random.pick(this.machines);
-    const fault = this.random.pick(["crash", "disk", "rows", "partition", "repair"] as const);
+    const fault = this.random.pick(["crash", "disk", "file", "store", "partition", "repair"] as const);
     if (fault === "partition") machine.side = 1;
     else if (fault === "repair") this.repairNetwork();
-    else if (fault === "rows") machine.hasRows = true;
+    else if (fault === "file") replaceContents(machine, this.random.pick(CONTENTS));
+    else if (fault === "store") this.#isStoreReadable = false;
     else if (fault === "crash") this.#restart(machine);
     else this.#loseDisk(machine);
   }
@@ -74,11 +94,20 @@ class World {
 
   repairNetwork(): void {
     for (const machine of this.machines) machine.side = 0;
+    this.#isStoreReadable = true;
+  }
+
+  /** Does what the nodes ask for if a disk competes with the backup. */
+  chooseData(): void {
+    const holders = this.machines.filter(hasData);
+    if (!this.#hasBackup || holders.length === 0) return;
+    if (this.random.below(2) === 0) this.random.pick(holders).startsOver = true;
+    else for (const machine of holders) replaceContents(machine, "nothing");
   }
 
   #loseDisk(machine: Machine): void {
     machine.cluster = undefined;
-    machine.hasRows = false;
+    replaceContents(machine, "nothing");
     this.#restart(machine);
   }
 
@@ -93,8 +122,10 @@ class World {
     const pause = () => this.#pause(() => machine.process === process);
     await pause();
     while (machine.cluster === undefined) {
-      process.waiting ??= new WaitingNode(() => machine.hasRows);
+      process.holdings = { contents: machine.contents, backup: this.#findBackup(machine) };
+      process.waiting ??= new WaitingNode(() => process.holdings!);
       const decision = await process.waiting.decide(() => this.#survey(machine, pause));
+      if (decision.action === "found") this.#checkFounder(machine, process.holdings);
       await pause();
       if (decision.action === "wait") continue;
       process.waiting = undefined;
@@ -102,6 +133,22 @@ class World {
       const cluster = decision.action === "join" ? this.#admit(machine, decision.members) : `${++this.#founded}`;
       await pause();
       machine.cluster = cluster;
+    }
+  }
+
+  #findBackup({ startsOver, hasStore }: Machine): Holdings["backup"] {
+    if (startsOver) return "declined";
+    if (hasStore && !this.#isStoreReadable) return "unknown";
+    return hasStore && this.#hasBackup ? "found" : "none";
+  }
+
+  #checkFounder({ name, hasStore }: Machine, holdings: Holdings): void {
+    const mustRestore = this.#hasBackup && this.machines.some(({ hasStore }) => hasStore);
+    if (mustRestore && holdings.backup !== "declined" && (hasData(holdings) || !hasStore)) {
+      this.#violations.push(`${name} has ignored the backup`);
+    }
+    if (!hasData(holdings) && this.machines.some((machine) => machine.keepsFirstData)) {
+      this.#violations.push(`${name} has ignored the data of another machine`);
     }
   }
 
@@ -126,12 +173,21 @@ class World {
   }
 }
 
+function replaceContents(machine: Machine, contents: Holdings["contents"]): void {
+  machine.contents = contents;
+  machine.keepsFirstData &&= hasData(machine);
+}
+
+function hasData({ contents }: Pick<Holdings, "contents">): boolean {
+  return contents === "rows" || contents === "unreplicated data";
+}
+
 function readAnswer({ cluster, process }: Machine): PeerAnswer | undefined {
   if (cluster !== undefined) return { state: "member", authority: "", cluster, isRevoked: false };
   return process.waiting?.answer();
 }
 
-test("machines with one list never hold two clusters, and all join one once the faults end", () =>
+test("machines with one list never hold two clusters or ignore their data, and all join one once the faults end", () =>
   forEachSeed(100, async (seed) => {
     const random = new Random(seed);
     const world = new World(random);
@@ -141,6 +197,7 @@ test("machines with one list never hold two clusters, and all join one once the 
       await world.advance();
     }
     world.repairNetwork();
+    world.chooseData();
     for (let step = 0; step < RECOVERY_STEPS; step++) await world.advance();
     assert.deepEqual(world.machines.filter(({ cluster }) => cluster === undefined), []);
   }));

@@ -18,14 +18,21 @@ const questionSchema = v.object({
   key: v.optional(v.string()),
 });
 
+/** What a node without a cluster could start one from. */
+const holdingsSchema = v.object({
+  /** The most valuable thing in any of its databases and directories of uploads. */
+  contents: v.picklist(["rows", "unreplicated data", "schema", "uploads", "nothing"]),
+  /** It is "unknown" if the node's store is unreadable, and "declined" with --start-over. */
+  backup: v.picklist(["found", "unknown", "declined", "none"]),
+});
+
 const answerSchema = v.variant("state", [
   v.object({
     /** A node that is "founding" has no cluster either, but may create one at any moment. */
     state: v.picklist(["none", "founding"]),
     /** It is random, and changes whenever the node has tried to join or has restarted. */
     id: v.string(),
-    /** The node has a database with rows. */
-    hasRows: v.boolean(),
+    ...holdingsSchema.entries,
   }),
   v.object({
     state: v.literal("member"),
@@ -39,6 +46,7 @@ const answerSchema = v.variant("state", [
 ]);
 
 export type PeerQuestion = v.InferOutput<typeof questionSchema>;
+export type Holdings = v.InferOutput<typeof holdingsSchema>;
 export type PeerAnswer = v.InferOutput<typeof answerSchema>;
 
 /** @throws MarmotError (usage) if the file is unreadable or the secret is short */

@@ -2,7 +2,7 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { type FoundingDecision, WaitingNode } from "../../../src/app/founding_decision.ts";
-import type { PeerAnswer } from "../../../src/broker/gateway/peer_secret.ts";
+import type { Holdings, PeerAnswer } from "../../../src/broker/gateway/peer_secret.ts";
 import type { PeerReply } from "../../../src/broker/gateway/peer_survey.ts";
 
 /** What is behind an address. An undefined one does not answer. */
@@ -13,8 +13,8 @@ function createMember(cluster: string | undefined): Target {
   return { answer: (): PeerAnswer => ({ state: "member", authority: "", cluster, isRevoked: false }) };
 }
 
-function createNode(hasRows = false): WaitingNode {
-  return new WaitingNode(() => hasRows);
+function createNode(contents: Holdings["contents"] = "nothing", backup: Holdings["backup"] = "none"): WaitingNode {
+  return new WaitingNode(() => ({ contents, backup }));
 }
 
 function createNodes(): [WaitingNode, WaitingNode, WaitingNode] {
@@ -53,9 +53,32 @@ test("only the first listed node creates the cluster", async () => {
 });
 
 test("a node with rows creates the cluster instead of an empty one", async () => {
-  const [a, b, c] = [createNode(), createNode(true), createNode(true)];
+  const [a, b, c] = [createNode(), createNode("rows"), createNode("rows")];
   for (const node of [a, c]) await assertWaits(decide(node, { a, b, c }), /^b is to create/);
   assert.deepEqual(await decide(b, { a, b, c }), { action: "found" });
+});
+
+test("the node with the most valuable contents creates the cluster", async () => {
+  const order = ["nothing", "uploads", "schema", "unreplicated data", "rows"] as const;
+  for (const [index, contents] of order.slice(1).entries()) {
+    const [a, b] = [createNode(order[index]), createNode(contents)];
+    assert.deepEqual(await decide(b, { a, b }), { action: "found" });
+  }
+});
+
+test("no node chooses between a database with data and a backup, unless it starts over", async () => {
+  const [a, b, c] = [createNode("nothing", "found"), createNode("rows"), createNode("unreplicated data")];
+  for (const node of [a, b, c]) {
+    await assertWaits(decide(node, { a, b, c, group: [a, b, c] }), /data on b, c, and the store has a backup/);
+  }
+  await assertWaits(decide(b, { a: createNode("nothing", "unknown"), b }), /a cannot check its store/);
+  const chosen = createNode("rows", "declined");
+  assert.deepEqual(await decide(chosen, { a, b, chosen }), { action: "found" });
+});
+
+test("a node that can restore the backup comes before one with only a schema", async () => {
+  const [a, b] = [createNode("schema"), createNode("nothing", "found")];
+  assert.deepEqual(await decide(b, { a, b }), { action: "found" });
 });
 
 test("a node waits for every listed node, and names those that have not answered", async () => {

@@ -1,6 +1,6 @@
 /** Tests the start of a node with --peers against real gateways, whose brokers and registry are in memory. */
 import assert from "node:assert/strict";
-import { mkdirSync, writeFileSync } from "node:fs";
+import { mkdirSync, rmSync, writeFileSync } from "node:fs";
 import { DatabaseSync } from "node:sqlite";
 import { test } from "node:test";
 import { allowFounding, resolvePeerMembership } from "../../../src/app/join_by_peers.ts";
@@ -51,7 +51,8 @@ async function createMachines() {
       now: () => systemClock.now(),
       sleep: (_: number, s: AbortSignal) => systemClock.sleep(RETRY_MS, s),
     };
-    const result = resolvePeerMembership({ given, runtime: { ...systemRuntime(log), clock }, signal: stop.signal });
+    const [auxiliaries, runtime] = [[{ dbPath: `${dbPath(index)}.second` }], { ...systemRuntime(log), clock }];
+    const result = resolvePeerMembership({ given, auxiliaries, runtime, signal: stop.signal });
     const ended = Promise.allSettled([result]);
     stack.defer(async () => {
       stop.abort();
@@ -82,15 +83,43 @@ async function createMachines() {
   return { peers, ports, dbPath, setSecret, start, openGateway, readKey, stack, [Symbol.asyncDispose]: dispose };
 }
 
-test("the node that has rows creates the cluster, although it is listed last", async () => {
+function execute(path: string, sql: string): void {
+  using db = new DatabaseSync(path);
+  db.exec(sql);
+}
+
+const SETUP = `CREATE TABLE note(id INTEGER PRIMARY KEY AUTOINCREMENT);
+  CREATE VIRTUAL TABLE search USING fts5(body, content='');
+  CREATE TABLE django_migrations(id INTEGER PRIMARY KEY AUTOINCREMENT); INSERT INTO django_migrations VALUES (1);`;
+
+for (
+  const [data, suffix, sql] of [
+    ["rows", "", "INSERT INTO note VALUES (1)"],
+    ["rows in its second database", ".second", "INSERT INTO note VALUES (1)"],
+    ["used IDs", "", "INSERT INTO note VALUES (5000); DELETE FROM note"],
+    ["rows in a contentless index", "", "INSERT INTO search VALUES ('kept')"],
+  ] as const
+) {
+  test(`the node that has ${data} creates the cluster, although it is listed last`, async () => {
+    await using machines = await createMachines();
+    execute(machines.dbPath(0), SETUP);
+    execute(machines.dbPath(1) + suffix, SETUP + sql);
+    const nodes = [machines.start(0), machines.start(1)];
+    await Promise.race(nodes.map(({ result }) => result));
+    assert.deepEqual(nodes.map(({ hasLogged }) => hasLogged(/creating one/)), [false, true]);
+  });
+}
+
+test("a node with rows waits while its store is unreadable", async () => {
   await using machines = await createMachines();
-  {
-    using db = new DatabaseSync(machines.dbPath(1));
-    db.exec("CREATE TABLE note(id TEXT PRIMARY KEY); INSERT INTO note VALUES ('kept')");
-  }
-  const [empty, filled] = [machines.start(0), machines.start(1)];
+  execute(machines.dbPath(1), `${SETUP} INSERT INTO note VALUES (1)`);
+  const store = `${machines.dbPath(1)}.store`;
+  writeFileSync(store, "not a directory");
+  const [empty, filled] = [machines.start(0), machines.start(1, { store })];
+  await waitUntil(() => [empty, filled].every(({ hasLogged }) => hasLogged(/cannot check its store/)));
+  rmSync(store);
+  mkdirSync(store);
   assert.equal(await filled.result, undefined);
-  assert.ok(filled.hasLogged(/creating one/) && !empty.hasLogged(/creating one/));
 });
 
 test("the status and the probes of a waiting node say why it waits, and only liveness passes", async () => {
@@ -135,7 +164,8 @@ test("a listener without the secret learns nothing, and cannot replay an answer"
         requests.push(String(data));
         // Only the first answer is genuine, which is one too few for a new cluster.
         const { peer } = parseJoinRequest(String(data));
-        recorded ??= answerQuestion(peer, SECRET, () => ({ state: "none", id: "other", hasRows: false }));
+        const answer = { state: "none", id: "other", contents: "nothing", backup: "none" } as const;
+        recorded ??= answerQuestion(peer, SECRET, () => answer);
         stream.end(JSON.stringify({ refusal: "", peer: recorded }));
       }),
   );
