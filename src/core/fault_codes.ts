@@ -127,16 +127,12 @@ export const FAULT_ERRORS = {
   backup_failing: {
     title: () => "The backup is failing",
     consequence: "Recent changes cannot be restored from it.",
-    remedy: (command) =>
-      `Correct the cause above; Marmot retries. Then test it: ${command("verify")} --restore --store STORE`,
+    remedy: (command) => `Correct the cause above; Marmot retries. Then test it: ${command("verify")} --restore`,
   },
   backup_stale: {
     title: () => "The backup is out of date",
     consequence: "No node is backing up the database, so recent changes may not be restorable.",
-    remedy: (command) =>
-      `Start a node with --store. If one is running, run \`marmot status\` on it. To list the nodes: ${
-        command("nodes")
-      }`,
+    remedy: (command) => `Start a node with --store. If one is running, read its faults in: ${command("nodes")}`,
   },
 } as const satisfies Partial<Record<FaultCode, Advice>>;
 

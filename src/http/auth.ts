@@ -6,10 +6,11 @@ import { createHash, timingSafeEqual } from "node:crypto";
 import type { IncomingMessage } from "node:http";
 import { unescape } from "node:querystring";
 import type { HostPort } from "../config/value_parsers.ts";
+import { sha256Hex } from "../core/sha256.ts";
 import { ensureHttpToken, HTTP_TOKEN_FILE } from "../state/http_token.ts";
 
 const LOOPBACK_HOSTS = ["127.0.0.1", "localhost", "::1"];
-const COOKIE_NAME = "marmot_token";
+const COOKIE_PREFIX = "marmot_token_";
 const TOKEN_REQUIRED_MESSAGE =
   "missing or invalid token; send Authorization: Bearer TOKEN, or open /?token=TOKEN in a browser";
 const OWN_TOKEN_REQUIRED_MESSAGE = "missing or invalid token; open the dashboard at the address that `marmot status` " +
@@ -20,7 +21,12 @@ export function isLoopback({ host }: HostPort): boolean {
 }
 
 export class AccessControl {
-  constructor(private readonly listen: HostPort, private readonly token: string | undefined) {}
+  /** Browsers share cookies among the ports of a host, where other nodes can have other tokens. */
+  private readonly cookieName: string;
+
+  constructor(private readonly listen: HostPort, private readonly token: string | undefined) {
+    this.cookieName = COOKIE_PREFIX + sha256Hex(token ?? "").slice(0, 8);
+  }
 
   /** Returns the reason for rejecting a request, or undefined if it is allowed. */
   getRejectionReason(request: IncomingMessage): string | undefined {
@@ -61,7 +67,7 @@ export class AccessControl {
     const given = readQueryTokens(request).find((given) => this.isToken(given));
     return given === undefined
       ? undefined
-      : `${COOKIE_NAME}=${encodeURIComponent(given)}; HttpOnly; SameSite=Strict; Path=/`;
+      : `${this.cookieName}=${encodeURIComponent(given)}; HttpOnly; SameSite=Lax; Path=/`;
   }
 
   private isToken(given: string): boolean {
@@ -70,7 +76,7 @@ export class AccessControl {
 
   private readTokens(request: IncomingMessage): string[] {
     const bearer = /^Bearer (.+)$/i.exec(request.headers.authorization ?? "")?.[1];
-    const cookie = new RegExp(`(?:^|; )${COOKIE_NAME}=([^;]*)`).exec(request.headers.cookie ?? "")?.[1];
+    const cookie = new RegExp(`(?:^|; )${this.cookieName}=([^;]*)`).exec(request.headers.cookie ?? "")?.[1];
     if (bearer !== undefined) return [bearer];
     const inQuery = readQueryTokens(request);
     return inQuery.length > 0 || cookie === undefined ? inQuery : [unescape(cookie)];

@@ -53,6 +53,8 @@ export class ClusterCache {
   /** Whether the last attempt to list the store succeeded; undefined if the node has no store. */
   storeUp: boolean | undefined;
   readonly conflicts: DashboardConflicts;
+  /** The last list of the nodes that was not empty. */
+  knownNodes: readonly ListedNode[] = [];
   private lastListing: readonly Manifest[] = [];
   private readonly nodeList: CachedValue<readonly ListedNode[]>;
   private readonly replicaLists: CachedValue<readonly (readonly StreamReplica[])[]>;
@@ -63,13 +65,19 @@ export class ClusterCache {
 
   constructor(private readonly node: Node, store: Store | undefined, broker?: () => Broker | undefined) {
     this.conflicts = new DashboardConflicts(node.dbPath);
-    // Nodes cannot be listed while the broker is unreachable.
-    this.nodeList = new CachedValue([], () => node.nodes({ recent: true }).catch(() => []), NODES_TTL_MS);
-    // Neither can replicas, also while the brokers have no quorum. The node reports both as problems.
+    this.nodeList = new CachedValue([], () => this.listNodes(), NODES_TTL_MS);
+    // Replicas cannot be listed while the broker is unreachable or has no quorum. The node reports both as problems.
     const listReplicas = () => Promise.all(broker?.()?.streams.map((stream) => stream.replicas?.() ?? []) ?? []);
     this.replicaLists = new CachedValue([], () => listReplicas().catch(() => []), REPLICAS_TTL_MS);
     this.storeUp = store === undefined ? undefined : false;
     this.manifests = new CachedValue([], () => this.listSnapshots(store), SNAPSHOTS_TTL_MS);
+  }
+
+  /** Returns no nodes while the broker is unreachable, which the node reports as a problem. */
+  private async listNodes(): Promise<readonly ListedNode[]> {
+    const nodes = await this.node.nodes({ recent: true }).catch(() => []);
+    if (nodes.length > 0) this.knownNodes = nodes;
+    return nodes;
   }
 
   /** Returns the previous listing while the store is unreachable, so that the backup's age can still be monitored. */

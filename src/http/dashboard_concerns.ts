@@ -2,8 +2,8 @@
 import { formatClearCommand, type ListedFault, REFUSAL_ADVICE } from "../cluster/fault_records.ts";
 import type { ListedNode } from "../cluster/node_directory.ts";
 import { splitNodeName } from "../cluster/node_names.ts";
-import { formatCommand, formatCount } from "../core/format.ts";
-import { isBrokerOutage } from "../core/problems.ts";
+import { formatCommand, formatCount, SHORT_ID_LENGTH } from "../core/format.ts";
+import { isBrokerOutage, msSince } from "../core/problems.ts";
 import type { ExaminedStatus } from "../doctor/examine.ts";
 import { endangersData, type Finding, type FindingKind, splitRemedy } from "../doctor/findings.ts";
 import { type Advice, FAULT_ADVICE } from "../core/fault_codes.ts";
@@ -29,6 +29,7 @@ const FINDING_ACTIONS: { readonly [Kind in FindingKind | ListedFault["code"]]?: 
   no_backup: "Set up a backup",
   single_broker: "Let the brokers form a cluster",
 };
+const THIS_NODE = "this node";
 const BOTH = ["data", "machine"] as const;
 
 /** What one node knows about itself and its cluster. */
@@ -69,30 +70,42 @@ function countPending({ pending }: ExaminedStatus): number {
 }
 
 function unknown(id: string, affects: Concern["affects"], title: string, command: string): Concern {
-  const advice = "This is normal for a few seconds after the page opens or a machine fails. If it lasts, run:";
+  const advice =
+    "This is normal for a few seconds after the page opens, or after a machine joins or fails. If it lasts, run:";
   return { id, level: "unknown", affects, title, action: "Wait a moment", advice, command };
+}
+
+/** Returns a command that must run on a particular node, with that node's path. */
+function commandOn(
+  { id, name, label }: ShownNode,
+  { node, db }: ExaminedStatus,
+  build: (dbPath: string) => string,
+): Pick<Concern, "command" | "commandNode"> {
+  return id === node ? { command: build(db) } : { command: build(splitNodeName(name).path), commandNode: label };
 }
 
 /** Returns one concern for each code, however many nodes report it. */
 function checkFaults({ report, nodes, quorum }: Facts, isOffline: boolean): Concern[] {
-  const others = isOffline ? [] : nodes.flatMap(({ id, label, state, device, faults = [] }) => {
+  const others = isOffline ? [] : nodes.flatMap(({ id, label, state, device, role, faults = [] }) => {
     // A device's last report counts while it is away. For another node, its absence is the concern.
     const hasCurrentReport = id !== report.node && (state === "runs" || device);
     return faults.filter((fault) => hasCurrentReport || fault.id !== undefined)
-      .map((fault) => ({ ...fault, label: id === report.node ? "this node" : label, device }));
+      .map((fault) => ({ ...fault, label: id === report.node ? THIS_NODE : label, device, role }));
   });
-  const own = report.faults?.map((fault) => ({ ...fault, label: "this node", device: undefined })) ?? [];
-  const all: (ListedFault & Pick<ListedNode, "device"> & { label: string })[] = [...own, ...others];
+  const own = report.faults?.map((fault) => ({ ...fault, label: THIS_NODE })) ?? [];
+  const all: (ListedFault & Pick<ListedNode, "device" | "role"> & { label: string })[] = [...own, ...others];
   const groups = Map.groupBy(all, ({ code }) => code);
   // `checkConnection` and `checkQuorum` report this in more detail.
   if (isOffline || (quorum !== null && quorum.current < quorum.brokers.length)) groups.delete("broker_offline");
   return [...groups].map(([code, faults]) => {
-    const { id, label, severity, remedy } = faults[0]!;
+    const { id, label, role, severity, remedy } = faults[0]!;
     const count = new Set(faults.map(({ label }) => label)).size;
     const subject = count === 1 ? label : formatCount(count, "node");
     // A newer node can report a code that this version does not know.
     const known = KNOWN_FAULTS.get(code);
     const isDisabling = known?.disablesNode && faults.some(({ device }) => !device);
+    // A node with a role is not trusted, so its text does not become a command to copy.
+    const suggested = role === undefined ? splitRemedy(remedy) : { advice: remedy };
     return {
       id: code,
       level: severity === "error" ? "bad" : "warning",
@@ -100,7 +113,7 @@ function checkFaults({ report, nodes, quorum }: Facts, isOffline: boolean): Conc
       title: `On ${subject}: ${known?.title(faults.length) ?? code}`,
       action: FINDING_ACTIONS[code] ?? `Check ${subject}`,
       items: faults.map((fault) => `${fault.label}: ${fault.name ? formatFault(fault) : fault.cause}`),
-      ...id === undefined ? { advice: remedy } : {
+      ...id === undefined ? { ...suggested, commandNode: label === THIS_NODE ? undefined : label } : {
         advice: `${remedy} If the fault remains afterwards, clear it:`,
         command: formatClearCommand({ id }, report.db),
       },
@@ -111,6 +124,10 @@ function checkFaults({ report, nodes, quorum }: Facts, isOffline: boolean): Conc
 function checkConnection({ report }: Facts): Concern[] {
   const reasons = report.problems?.filter(isBrokerOutage) ?? [];
   if ((report.connected || findPause(report)) && reasons.length === 0) return [];
+  // The connection also ends briefly when a broker restarts, or when the third node makes the brokers form a cluster.
+  if (reasons.length > 0 && reasons.every(({ since }) => msSince(since) < MAX_NORMAL_LAG_SECONDS * 1_000)) {
+    return [unknown("broker", BOTH, "This node is reconnecting to the brokers", formatCommand("status", report.db))];
+  }
   const pending = countPending(report);
   return [{
     id: "broker",
@@ -167,7 +184,7 @@ function checkThisNode({ report, pendingSeconds }: Facts, isOffline: boolean): C
 function checkNodes({ report, nodes, quorum }: Facts): Concern[] {
   const command = formatCommand("nodes", report.db);
   if (nodes.length === 0) return [unknown("nodes", BOTH, "The state of the other nodes is not known", command)];
-  const concern = (health: ShownNode["health"], verb: string, action: string, advice: string): Concern[] => {
+  const concern = (health: ShownNode["health"], verb: string, action: string): Concern[] => {
     const found = nodes.filter((node) => node.health === health && node.id !== report.node);
     if (found.length === 0) return [];
     const subject = found.length === 1 ? found[0]!.label : formatCount(found.length, "node");
@@ -183,17 +200,21 @@ function checkNodes({ report, nodes, quorum }: Facts): Concern[] {
       title: `${subject} ${found.length === 1 ? "is" : "are"} ${verb}`,
       action: `${action} ${subject}`,
       items: found.length > 1 ? found.map(({ label }) => label) : [],
-      advice,
+      advice: holdsData ? describeAbsence(found[0]!, report.db) : "Reads there return old data.",
       command,
     }];
   };
-  const offline = "Writes that a node has not sent exist only there. Start Marmot on it, or, if it is gone for good, " +
-    "remove it with `marmot forget NODE`.";
   return [
-    ...concern("silent", "not responding", "Check", offline),
-    ...concern("stopped", "stopped", "Start", offline),
-    ...concern("lagging", `over ${MAX_NORMAL_LAG_SECONDS} seconds behind`, "Watch", "Reads there return old data."),
+    ...concern("silent", "not responding", "Check"),
+    ...concern("stopped", "stopped", "Start"),
+    ...concern("lagging", `over ${MAX_NORMAL_LAG_SECONDS} seconds behind`, "Watch"),
   ];
+}
+
+function describeAbsence({ id, mainNode = id, label }: ShownNode, dbPath: string): string {
+  const forget = `${formatCommand("forget", dbPath)} ${mainNode.slice(0, SHORT_ID_LENGTH)}`;
+  return `Writes that a node has not sent exist only there, so start Marmot on it. If ${label} is gone for good, ` +
+    `remove it with \`${forget}\`. To list the nodes:`;
 }
 
 function checkQuorum({ report, nodes, quorum }: Facts): Concern[] {
@@ -202,10 +223,15 @@ function checkQuorum({ report, nodes, quorum }: Facts): Concern[] {
   const { brokers, current, needed } = quorum;
   const missing = brokers.filter(({ state }) => state !== "current");
   if (missing.length === 0) return [];
-  const findLabel = (server: string) => nodes.find((node) => node.server === server)?.label;
   const away = missing.filter(({ state }) => state === "away");
+  const absent = nodes.filter(({ server, health }) => {
+    const broker = brokers.find((one) => one.server === server);
+    // A leader that has restarted does not know the names of the brokers that have been away since.
+    return broker ? broker.state === "away" : server !== undefined && (health === "silent" || health === "stopped");
+  });
+  const findLabel = (server: string) => nodes.find((node) => node.server === server)?.label;
   const consequence = current < needed ? "too few for a quorum" : "so one more failure stops replication";
-  return [{
+  const concern: Concern = {
     id: "brokers",
     level: current <= needed ? "bad" : "warning",
     affects: current < needed ? BOTH : current === needed ? ["machine"] : [],
@@ -213,7 +239,9 @@ function checkQuorum({ report, nodes, quorum }: Facts): Concern[] {
       (current <= needed ? `, ${consequence}` : ""),
     action: away.length === 0
       ? "Let the brokers catch up"
-      : `Bring back ${(away.length === 1 && findLabel(away[0]!.server)) || formatCount(away.length, "broker")}`,
+      : `Bring back ${
+        away.length === 1 && absent.length === 1 ? absent[0]!.label : formatCount(away.length, "broker")
+      }`,
     items: missing.map(({ server, state }) =>
       `${findLabel(server) ?? server}: ${state === "away" ? "unreachable" : "catching up"}`
     ),
@@ -221,19 +249,37 @@ function checkQuorum({ report, nodes, quorum }: Facts): Concern[] {
       ? "Stop no broker until all are complete."
       : "Start each unreachable broker, or repair the network. Stop no other until all are complete.",
     command,
+  };
+  // Among embedded brokers, one that belongs to no node has been forgotten, and cannot return.
+  const host = nodes.find(({ server }) => brokers.some((one) => one.server === server && one.state === "current"));
+  if (host === undefined || away.length === 0 || absent.length > 0) return [concern];
+  return [{
+    ...concern,
+    action: "Add a machine",
+    items: [],
+    advice: "The next node that joins replaces the broker of a forgotten one. Stop no broker until then. To invite it:",
+    ...commandOn(nodes.find(({ id, server }) => id === report.node && server) ?? host, report, formatInvite),
   }];
+}
+
+function formatInvite(dbPath: string): string {
+  return formatCommand("invite", dbPath);
 }
 
 /** Finds the machines that the cluster depends on by design. Machines are told apart by their host names. */
 function checkTopology({ report, nodes, quorum }: Facts): Concern[] {
   if (quorum === null || nodes.length === 0) return [];
   const { brokers, current, needed } = quorum;
-  const concern = (title: string, action: string, advice: string, command?: string): Concern[] => [
-    { id: "topology", level: "warning", affects: ["machine"], title, action, advice, command },
+  const concern = (title: string, action: string, advice: string, command?: Partial<Concern>): Concern[] => [
+    { id: "topology", level: "warning", affects: ["machine"], title, action, advice, ...command },
   ];
   const hostOf = ({ name }: ShownNode) => splitNodeName(name).host;
   const servers = brokers.filter(({ state }) => state === "current").map(({ server }) => server);
   const embedded = nodes.filter(({ server }) => server !== undefined && servers.includes(server));
+  // The nodes and the brokers are listed at different times, and the brokers get new names when they form a cluster.
+  if (embedded.length === 0 && nodes.some(({ server }) => server !== undefined)) {
+    return [unknown("topology", ["machine"], "The brokers are changing", formatCommand("nodes", report.db))];
+  }
   if (brokers.length === needed) {
     if (embedded.length === 0) {
       const advice = "Use a NATS cluster, and start a node with --replicas 3 --update-streams.";
@@ -241,11 +287,12 @@ function checkTopology({ report, nodes, quorum }: Facts): Concern[] {
     }
     const title = `Replication depends on the broker on ${embedded[0]!.label}`;
     if (nodes.filter(({ device }) => !device).length < 3) {
-      const advice = "Surviving its loss takes three machines without --broker never. To invite another, run there:";
-      return concern(title, "Add a machine", advice, formatCommand("invite", report.db));
+      const advice = "Surviving its loss takes three machines without --broker never. To invite another:";
+      return concern(title, "Add a machine", advice, commandOn(embedded[0]!, report, formatInvite));
     }
     const advice = "Three brokers form on nodes that joined by invitation and can reach each other. Otherwise, run:";
-    return concern(title, "Grow to three brokers", advice, formatCommand("cluster grow", report.db));
+    const grow = commandOn(embedded[0]!, report, (dbPath) => formatCommand("cluster grow", dbPath));
+    return concern(title, "Grow to three brokers", advice, grow);
   }
   const [crowded] = [...Map.groupBy(embedded, hostOf)].sort(([, a], [, b]) => b.length - a.length);
   if (crowded !== undefined && crowded[1].length > 1 && current - crowded[1].length < needed) {
@@ -277,7 +324,7 @@ function describeFinding({ kind, severity, title, items, consequence, remedy }: 
     title,
     action: FINDING_ACTIONS[kind] ?? `Review the doctor's ${severity}`,
     items: items.map(({ table, detail }) => [table, detail].filter((part) => part !== undefined).join(": ")),
-    sql: items.flatMap(({ sql }) => sql ?? []).slice(0, MAX_STATEMENTS),
+    sql: items.flatMap(({ sql, command }) => sql ?? command ?? []).slice(0, MAX_STATEMENTS),
     advice: `${consequence} ${advice}`,
     command,
   };
@@ -287,15 +334,19 @@ function describeFinding({ kind, severity, title, items, consequence, remedy }: 
 function checkBackup({ report, nodes, backup }: Facts): Concern[] {
   const has = (...kinds: FindingKind[]) => report.doctor?.findings.some(({ kind }) => kinds.includes(kind));
   if (has("no_backup", "backup_failing", "backup_stale")) return [];
-  const command = formatCommand("status", report.db);
-  const concern = (level: Concern["level"], title: string, advice: string): Concern[] => [
-    { id: "backup", level, affects: ["data"], title, action: "Check the backup", advice },
+  const concern = (level: Concern["level"], title: string, advice: string, command?: string): Concern[] => [
+    { id: "backup", level, affects: ["data"], title, action: "Check the backup", advice, command },
   ];
   if (backup === null || (backup.hasStore && backup.storeUp === null)) {
-    return [unknown("backup", ["data"], "The state of the backup is not known", command)];
+    return [unknown("backup", ["data"], "The state of the backup is not known", formatCommand("status", report.db))];
   }
   if (backup.storeUp === false) {
-    return concern("bad", "The backup's store cannot be read", "To see the cause, run `marmot snapshots`.");
+    return concern(
+      "bad",
+      "The backup's store cannot be read",
+      "To see the cause, run:",
+      formatCommand("snapshots", report.db),
+    );
   }
   if (backup.snapshot === null) {
     return concern("warning", "The backup has no snapshot yet", "Nothing can be restored until the first is stored.");
@@ -307,14 +358,17 @@ function checkBackup({ report, nodes, backup }: Facts): Concern[] {
 function checkRestoreTest({ report, nodes, backup }: Facts): Concern[] {
   // Another node may have run the test, so this needs their reports.
   if (!backup?.snapshot || backup.tested !== null || nodes.length === 0) return [];
+  const tester = nodes.find((node) => backup.hasStore ? node.id === report.node : node.state === "runs" && node.backup);
+  // `checkBackup` reports that no running node has a store.
+  if (tester === undefined) return [];
   return [{
     id: "restore_test",
     level: "warning",
     affects: [],
     title: "No node has tested a restore",
     action: "Test the backup",
-    advice: "Only a trial restore proves that the backup works. Run this on a node that has --store:",
-    command: `${formatCommand("verify", report.db)} --restore`,
+    advice: "Only a trial restore proves that the backup works:",
+    ...commandOn(tester, report, (dbPath) => `${formatCommand("verify", dbPath)} --restore`),
   }];
 }
 

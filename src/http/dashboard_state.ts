@@ -4,6 +4,7 @@ import { setTimeout as sleep } from "node:timers/promises";
 import { formatTotals, sortWorstFirst } from "../cluster/node_summary.ts";
 import { MarmotError } from "../core/errors.ts";
 import { describeEvent } from "../core/events.ts";
+import { formatCommand } from "../core/format.ts";
 import { msSince } from "../core/problems.ts";
 import { retry, type RetryPolicy } from "../core/retry.ts";
 import { addFindings, DEFAULT_SETTINGS, type ExaminedStatus, readSchemaKey } from "../doctor/examine.ts";
@@ -143,8 +144,10 @@ async function collectState(
     time: new Date().toISOString(),
     report,
     ready: listNotReadyReasons(report).length === 0,
+    statusCommand: formatCommand("status", report.db),
     ...Number.isFinite(freeBytes) && { freeBytes },
     nodes,
+    ...nodes.length === 0 && { knownNodes: describeNodes(sortWorstFirst(cache.knownNodes)) },
     nodesCurrent,
     ...nodesCurrent && { totals: formatTotals(listed) },
     quorum,

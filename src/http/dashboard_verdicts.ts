@@ -82,7 +82,8 @@ function judgeMachine(concerns: readonly Concern[], { quorum }: Facts): Verdict 
 function chooseAction([first, ...others]: readonly Concern[]): Verdict {
   if (first === undefined) return { level: "good", answer: "Nothing", reason: "No problems or findings." };
   const rest = others.length === 0 ? "" : ` Then see ${formatCount(others.length, "more item")} below.`;
-  return { level: first.level, answer: first.action, reason: `${first.title}.${rest}`, command: first.command };
+  const { level, action, title, command, commandNode } = first;
+  return { level, answer: action, reason: `${title}.${rest}`, command, commandNode };
 }
 
 function summarize(concerns: readonly Concern[]): string {

@@ -125,7 +125,8 @@ test(
     await marmot("lock", a.path, "--", "true");
     await b.start();
     await waitForTitles([a, b], "1 one, 2 two");
-    const find = async () => (await listConflicts(a.path, {})).find(({ loser }) => loser.row?.title === "unconfirmed");
+    const find = async () =>
+      (await listConflicts(a.path, { table: "search" })).find(({ loser }) => loser.row?.title === "unconfirmed");
     await waitUntil("the conflict has arrived", async () => await find() !== undefined);
     await restoreConflict(a.path, (await find())!.id);
     await waitForTitles([a, b], "1 one, 2 two, 3 unconfirmed");

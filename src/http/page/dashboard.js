@@ -1,12 +1,12 @@
 /** Runs in the browser: polls /state and renders it. All data is inserted as text, never as markup. */
-/** @import { Concern, Conflict, Report, ResponseTime, Row, ShownNode, Site, State, Verdict, Verdicts } from "./state.ts" */
+/** @import { Concern, Conflict, Report, ResponseTime, ShownNode, Site, State, Verdict, Verdicts } from "./state.ts" */
 /** @typedef {string | (Node | string)[]} Content */
 /** @typedef {[name: string, value: string, className?: string]} Pair */
 /** @typedef {{ time: number, received: number, sent: number, pending: number, requests: number }} Sample */
 
-/** The page's parameters select the database and carry the token. */
-const STATE_URL = `state${location.search}`;
-const PARAMETERS = Object.fromEntries(new URLSearchParams(location.search));
+/** The token moves from the address bar to the tab's storage. It stays encoded, because a `+` has two readings. */
+const TOKEN_PARAMETER = /[?&](token=[^&]*)/.exec(location.search)?.[1] ?? sessionStorage.getItem("token") ?? "";
+const DATABASE = new URLSearchParams(location.search).get("database");
 const POLL_INTERVAL_MS = 2_000;
 /** Without a response for this long, the answers become unknown. A node waits up to 5 s for a locked database. */
 const MAX_STATE_AGE_MS = 10_000;
@@ -15,19 +15,7 @@ const HISTORY_MS = 300_000;
 const COPY_NOTICE_MS = 1_500;
 const MAX_TABLES = 8;
 const SVG = "http://www.w3.org/2000/svg";
-/** Holds the number of identical rows in a table without a key. */
-const COUNT_COLUMN = "__marmot__copies";
 
-/** @type {Record<Conflict["kind"], string>} */
-const CONFLICT_DESCRIPTIONS = {
-  "insert/insert": "Two nodes inserted rows with the same ID.",
-  "update/update": "Two nodes updated the same row.",
-  "update/delete": "One node wrote the row, and another deleted it or its parent.",
-  "displaced": "Another row has the same UNIQUE value.",
-  "skipped": "The change did not fit its table and was skipped.",
-  "rewound": "An unconfirmed write was undone when its node lost the write lease.",
-  "renumbered": "Rows have new IDs. A reference to an old ID can name another row.",
-};
 /** @type {Record<ShownNode["health"], [text: string, className: string]>} */
 const HEALTH = {
   silent: ["not responding", "bad"],
@@ -36,6 +24,8 @@ const HEALTH = {
   lagging: ["lagging", "warning"],
   ok: ["running", "good"],
 };
+/** @type {[text: string, className: string]} */
+const NO_CONTACT = ["no contact", "bad"];
 /** @type {Record<"starting" | "up" | "down" | "hung" | "standby", [text: string, className: string]>} */
 const APPLICATION_STATES = {
   starting: ["starting", "unknown"],
@@ -50,9 +40,9 @@ const LEVEL_NAMES = { bad: "urgent", unknown: "unknown", warning: "warning" };
 
 /** Oldest first. @type {Sample[]} */
 const samples = [];
-/** The last list that was not empty, which is still useful during a broker outage. @type {readonly ShownNode[]} */
+/** The nodes, or their last list during a broker outage. @type {readonly ShownNode[]} */
 let knownNodes = [];
-/** The node's clock at its last response. */
+/** The node's clock. */
 let nodeTime = 0;
 
 // Formatting
@@ -69,6 +59,9 @@ const sum = (numbers) => numbers.reduce((total, number) => total + number, 0);
 const nameNode = (id) => knownNodes.find((node) => node.id === id || node.mainNode === id)?.label ?? id.slice(0, 8);
 /** A search index replicates through an internal table. @param {string} name */
 const nameTable = (name) => name.replace(/^__marmot__(.*)_mirror_[0-9a-f]{8}$/s, "$1");
+/** @param {string | null} database @param {string} token the parameter with its name, or "" */
+const formatQuery = (database, token) =>
+  [database && `database=${encodeURIComponent(database)}`, token].filter(Boolean).join("&").replace(/^./, "?$&");
 /** @param {ResponseTime | undefined} time */
 const formatResponseTime = (time) =>
   time === undefined
@@ -138,7 +131,20 @@ function table(columns, rows) {
 /** @param {string} text */
 function command(text) {
   const words = text.split(/( )/).map((word) => word === " " ? word : element("span", word));
-  return element("div", [element("code", words), element("button", "Copy")], "command");
+  const button = element("button", "Copy");
+  button.ariaLabel = `Copy ${text}`;
+  return element("div", [element("code", words), button], "command");
+}
+
+/** @param {Pick<Verdict, "command" | "commandNode">} suggestion */
+function suggestedCommand({ command: text, commandNode }) {
+  if (text === undefined) return [];
+  return [...commandNode === undefined ? [] : [element("p", `Run on ${commandNode}:`, "soft")], command(text)];
+}
+
+/** Shows the parts in backticks as code. @param {string} text */
+function markCommands(text) {
+  return text.split("`").map((part, index) => index % 2 === 0 ? part : element("code", part));
 }
 
 // Updating the page without losing the selection, the focus or a scroll position
@@ -151,8 +157,7 @@ function patch(parent, wanted) {
   const unused = Map.groupBy(parent.childNodes, identify);
   const children = wanted.map((node) => {
     const kept = unused.get(identify(node))?.shift();
-    // A button shows the result of copying.
-    if (kept !== undefined && !(kept instanceof HTMLButtonElement)) patchNode(kept, node);
+    if (kept !== undefined) patchNode(kept, node);
     return kept ?? node;
   });
   for (const node of [...unused.values()].flat()) node.remove();
@@ -169,7 +174,8 @@ function patchNode(kept, wanted) {
   for (const { name, value } of wanted.attributes) {
     if (kept.getAttribute(name) !== value) kept.setAttribute(name, value);
   }
-  patch(kept, [...wanted.childNodes]);
+  // A button shows the result of copying.
+  if (!(kept instanceof HTMLButtonElement)) patch(kept, [...wanted.childNodes]);
 }
 
 /**
@@ -223,6 +229,8 @@ async function copyCommand(button) {
 function showSummary(state, level, detail, { data, machine, action }) {
   const badge = element("span", state, `badge ${level}`);
   badge.role = "status";
+  const own = knownNodes.find(({ id }) => id === lastContact?.state.report?.node);
+  document.title = `${own?.label ?? location.host}: ${state} · Marmot`;
   show("header", [element("h1", "Marmot"), badge, element("span", detail, "soft")]);
   show("#verdicts", [
     verdictCard("Is my data safe?", data),
@@ -232,20 +240,19 @@ function showSummary(state, level, detail, { data, machine, action }) {
 }
 
 /** @param {string} question @param {Verdict} verdict */
-function verdictCard(question, { level, answer, reason, command: text }) {
+function verdictCard(question, { level, answer, reason, ...suggestion }) {
   const parts = [element("h2", question), element("p", answer, "answer"), element("p", reason)];
-  return element("div", [...parts, ...text === undefined ? [] : [command(text)]], `card verdict ${level}`);
+  return element("div", [...parts, ...suggestedCommand(suggestion)], `card verdict ${level}`);
 }
 
 /** @param {Concern} concern */
-function concernCard({ id, level, title, items = [], sql = [], advice, command: text }) {
-  const words = advice.split("`").map((part, index) => index % 2 === 0 ? part : element("code", part));
+function concernCard({ id, level, title, items = [], sql = [], advice, ...suggestion }) {
   const parts = [
     heading(title, LEVEL_NAMES[level], level),
     ...items.length === 0 ? [] : [element("ul", items.map((item) => element("li", item)))],
     ...sql.map(command),
-    element("p", words),
-    ...text === undefined ? [] : [command(text)],
+    element("p", markCommands(advice)),
+    ...suggestedCommand(suggestion),
   ];
   return withKey(id, element("div", parts, `card concern ${level}`));
 }
@@ -366,11 +373,11 @@ function checksCard({ doctor, conflicts, verified }) {
 
 // Nodes
 
-/** @param {State} state @param {Report} report */
-function nodeSection(state, { node: ownId, lease }) {
+/** @param {State} state @param {Report} report @param {boolean} isResponding */
+function nodeSection(state, { node: ownId, lease }, isResponding) {
   if (knownNodes.length === 0) return [];
   const { nodesCurrent, quorum } = state;
-  const isCurrent = nodesCurrent && !isBrokerDown(state);
+  const isCurrent = isResponding && nodesCurrent && !isBrokerDown(state);
   /** @type {Parameters<typeof table>[1]} */
   const rows = knownNodes.map((node) => {
     const { id, name, label, health, server, backup, behind, pending, faults = [], lastContact, version } = node;
@@ -382,8 +389,9 @@ function nodeSection(state, { node: ownId, lease }) {
     ];
     const title = element("span", label);
     title.title = `${name} (${id.slice(0, 8)})`;
-    const isRunning = health === "ok" || health === "lagging";
-    const [status, level] = node.faulty ? ["faulty", "bad"] : HEALTH[health];
+    const wasRunning = health === "ok" || health === "lagging";
+    const isRunning = wasRunning && (isCurrent || (id === ownId && isResponding));
+    const [status, level] = wasRunning && !isRunning ? NO_CONTACT : node.faulty ? ["faulty", "bad"] : HEALTH[health];
     const seen = element("span", !isRunning && lastContact ? `, last contact ${formatAge(lastContact)}` : "", "soft");
     const causes = faults.map(({ severity, cause }) => element("p", cause, severity === "error" ? "bad" : "warning"));
     const lag = behind.messages === 0 ? "none" : behind.seconds === 0 ? "< 1 s" : formatDuration(behind.seconds);
@@ -462,39 +470,31 @@ function chartCard(title, field) {
 
 // Conflicts and details
 
-/** @param {Row} row @param {string} column */
-function formatCell(row, column) {
-  if (row === null) return "(deleted)";
-  if (!Object.hasOwn(row, column)) return "";
-  const value = row[column];
-  if (value === null) return "NULL";
-  return typeof value === "object" && "hex" in value ? `x'${value.hex}'` : String(value);
+/** @param {Conflict} conflict */
+function conflictCard(conflict) {
+  const { id, time, title, description, notes, differences, movedIds, winner, loser, hasChanged } = conflict;
+  const columns = movedIds
+    ? ["Old ID", "New ID"]
+    : ["", `Winner (${nameNode(winner.node)})`, `Loser (${nameNode(loser.node)})`];
+  const rows = (movedIds ?? differences).map((cells) => ({ key: `${cells[0]}`, cells }));
+  const parts = [
+    heading(title, formatAge(time)),
+    element("p", `${description.charAt(0).toUpperCase()}${description.slice(1)}.`, "soft"),
+    ...notes.map((note) => element("p", markCommands(note), "soft")),
+    table(columns.map((column) => [column, "text"]), rows),
+    ...hasChanged ? [element("p", "The row has changed since this conflict.", "warning")] : [],
+    ...loser.row === null ? [] : [element("p", describeRestore(conflict)), command(conflict.restoreCommand)],
+    element("p", movedIds ? "Once no old ID is in use:" : `To keep the ${hasChanged ? "current row" : "winner"}:`),
+    command(conflict.dismissCommand),
+  ];
+  return withKey(id, element("div", parts, "card conflict"));
 }
 
 /** @param {Conflict} conflict */
-function conflictCard({ id, table: name, kind, time, winner, loser, movedIds, restoreCommand, dismissCommand }) {
-  const columns = [...new Set([...Object.keys(winner.row ?? {}), ...Object.keys(loser.row ?? {})])];
-  /** @type {Parameters<typeof table>[1]} */
-  const rows = columns.map((column) => {
-    const won = kind === "skipped" && winner.row === null ? "(not written)" : formatCell(winner.row, column);
-    const lost = formatCell(loser.row, column);
-    const label = column === COUNT_COLUMN ? "(number of copies)" : column;
-    return { key: label, cells: [[label, "soft"], won, [lost, won === lost ? undefined : "lost warning"]] };
-  });
-  const parts = [
-    heading(nameTable(name), formatAge(time)),
-    element("p", CONFLICT_DESCRIPTIONS[kind] ?? kind, "soft"),
-    movedIds
-      ? table([["Old ID", "text"], ["New ID", "text"]], movedIds.map((cells) => ({ key: `${cells}`, cells })))
-      : table(
-        [["", "text"], [`Winner (${nameNode(winner.node)})`, "text"], [`Loser (${nameNode(loser.node)})`, "text"]],
-        rows,
-      ),
-    ...loser.row === null ? [] : [element("p", "To restore the losing row:"), command(restoreCommand)],
-    element("p", movedIds ? "Once no old ID is in use:" : "To keep the winner:"),
-    command(dismissCommand),
-  ];
-  return withKey(id, element("div", parts, "card"));
+function describeRestore({ unique = [] }) {
+  return unique.length === 0
+    ? "To restore the losing row:"
+    : `To restore the losing row, first change the winner's ${unique.join(" or ")}, or delete that row. Then run:`;
 }
 
 /**
@@ -542,8 +542,8 @@ function detailCards({ snapshots, events }, { rows = [], proxy, excluded }) {
 function databaseLinks({ databases = [] }) {
   const links = databases.map(({ name, label, ready }, index) => {
     const link = element("a", ready ? label : `${label}: not replicating`, `badge ${ready ? "good" : "bad"}`);
-    link.setAttribute("href", `?${new URLSearchParams({ ...PARAMETERS, database: name })}`);
-    if (PARAMETERS.database === undefined ? index === 0 : name === PARAMETERS.database) {
+    link.setAttribute("href", formatQuery(name, TOKEN_PARAMETER));
+    if (DATABASE === null ? index === 0 : name === DATABASE) {
       link.setAttribute("aria-current", "page");
     }
     return withKey(name, link);
@@ -555,12 +555,23 @@ function databaseLinks({ databases = [] }) {
 
 /** @param {State} state */
 function render(state) {
-  const { report, ready, verdicts, concerns, conflicts, site = {} } = state;
+  const { report, ready, verdicts } = state;
   nodeTime = Date.parse(state.time);
-  if (state.nodes.length > 0) knownNodes = state.nodes;
+  // A node that has restarted during an outage knows no others.
+  knownNodes = [state.nodes, state.knownNodes].find((nodes) => nodes?.length) ?? knownNodes;
   document.querySelector("main")?.classList.toggle("stale", report === null);
   if (report === null) return showSummary("starting", "unknown", "", verdicts);
   recordSample(report);
+  showMain(state, report, true);
+  lastContact = { state, time: Date.now() };
+  const space = state.freeBytes === undefined ? "" : `, ${formatBytes(state.freeBytes)} of disk space free`;
+  const totals = state.totals === undefined || isBrokerDown(state) ? "" : `${state.totals} · `;
+  showSummary(ready ? "replicating" : "not replicating", ready ? "good" : "bad", totals + report.db + space, verdicts);
+}
+
+/** @param {State} state @param {Report} report @param {boolean} isResponding false if the state is an earlier one */
+function showMain(state, report, isResponding) {
+  const { concerns, conflicts, site = {} } = state;
   const charts = [
     chartCard("Rows received/s", "received"),
     chartCard("Rows sent/s", "sent"),
@@ -579,7 +590,7 @@ function render(state) {
   /** @param {HTMLElement[]} cards */
   const grid = (cards) => cards.length === 0 ? [] : [element("div", cards, "cards wide")];
   show("main", [
-    ...nodeSection(state, report),
+    ...nodeSection(state, report, isResponding),
     ...siteCards.length === 0 ? [] : [withKey("site", element("section", siteCards, "cards facts"))],
     withKey("facts", element("section", facts, "cards facts")),
     ...section("concerns", "To do", concerns.map(concernCard)),
@@ -588,31 +599,41 @@ function render(state) {
     ...section("conflicts", `Unresolved conflicts${shown}`, grid(conflicts.map(conflictCard))),
     ...section("details", "Details", grid(detailCards(state, report))),
   ]);
-  const space = state.freeBytes === undefined ? "" : `, ${formatBytes(state.freeBytes)} of disk space free`;
-  const totals = state.totals === undefined || isBrokerDown(state) ? "" : `${state.totals} · `;
-  showSummary(ready ? "replicating" : "not replicating", ready ? "good" : "bad", totals + report.db + space, verdicts);
 }
 
-/** Withdraws the answers, and fades the rest of the page. @param {string} state @param {string} detail */
-function showFailure(state, detail) {
-  const reason = "Run marmot status on its machine, or open another node's dashboard.";
-  const action = { ...UNKNOWN, answer: "Check this node", reason };
-  showSummary(state, "bad", detail, { data: UNKNOWN, machine: UNKNOWN, action });
-  document.querySelector("main")?.classList.add("stale");
-}
-
-/** Fires unless a response arrives in time. */
+/** The last state that was shown, and the browser's time then. @type {{ state: State, time: number } | undefined} */
+let lastContact;
+/** Shows a failure unless a response arrives in time. */
 let expiry = 0;
+
+/** Withdraws the answers, and fades the rest of the page, whose ages keep growing. @param {string} failure @param {string} [cause] */
+function showFailure(failure, cause) {
+  const details = cause === undefined ? [] : [cause];
+  if (lastContact !== undefined) {
+    const { state, time } = lastContact;
+    nodeTime = Date.parse(state.time) + Date.now() - time;
+    details.unshift(`last contact ${formatAge(state.time)}`);
+    if (state.report !== null) showMain(state, state.report, false);
+  }
+  const reason = "Check Marmot on its machine, or open another node's dashboard.";
+  const action = { ...UNKNOWN, answer: "Check this node", reason, command: lastContact?.state.statusCommand };
+  showSummary(failure, "bad", details.join(" · "), { data: UNKNOWN, machine: UNKNOWN, action });
+  document.querySelector("main")?.classList.add("stale");
+  clearTimeout(expiry);
+  expiry = setTimeout(() => showFailure(failure, cause), POLL_INTERVAL_MS);
+}
+
 function restartExpiry() {
   clearTimeout(expiry);
-  const detail = `no response for ${MAX_STATE_AGE_MS / 1000} s`;
-  expiry = setTimeout(() => showFailure("not responding", detail), MAX_STATE_AGE_MS);
+  expiry = setTimeout(() => showFailure("not responding"), MAX_STATE_AGE_MS);
 }
 
 async function poll() {
   let failure = "not responding";
   try {
-    const response = await fetch(STATE_URL, { signal: AbortSignal.timeout(REQUEST_TIMEOUT_MS) });
+    const response = await fetch(`state${formatQuery(DATABASE, TOKEN_PARAMETER)}`, {
+      signal: AbortSignal.timeout(REQUEST_TIMEOUT_MS),
+    });
     const text = await response.text();
     failure = "request failed";
     if (!response.ok) throw new Error(`${response.status} ${text}`);
@@ -621,12 +642,17 @@ async function poll() {
     restartExpiry();
   } catch (error) {
     console.error(error);
-    clearTimeout(expiry);
-    showFailure(failure, error instanceof Error ? error.message : String(error));
+    // Browsers give no cause for a failed connection.
+    showFailure(
+      failure,
+      failure === "not responding" ? undefined : error instanceof Error ? error.message : `${error}`,
+    );
   }
   setTimeout(poll, POLL_INTERVAL_MS);
 }
 
+sessionStorage.setItem("token", TOKEN_PARAMETER);
+history.replaceState(null, "", location.pathname + formatQuery(DATABASE, ""));
 document.addEventListener("click", ({ target }) => {
   if (target instanceof HTMLButtonElement) copyCommand(target);
 });

@@ -11,6 +11,7 @@ export interface Verdict {
   readonly answer: string;
   readonly reason: string;
   readonly command?: string | undefined;
+  readonly commandNode?: string | undefined;
 }
 
 export interface Verdicts {
@@ -35,8 +36,11 @@ export interface Concern {
   readonly items?: readonly string[];
   /** Text in backticks is a command. */
   readonly advice: string;
+  /** The statements and commands that concern single items. */
   readonly sql?: readonly string[];
   readonly command?: string | undefined;
+  /** The label of the node on which to run the command, unless that is this one. */
+  readonly commandNode?: string | undefined;
 }
 
 export interface ShownNode {
@@ -139,18 +143,22 @@ export interface Report {
   } | undefined;
 }
 
-export type Row = Readonly<Record<string, unknown>> | null;
-
-type Kind = "insert/insert" | "update/update" | "update/delete" | "displaced" | "skipped" | "rewound" | "renumbered";
-
 export interface Conflict {
   readonly id: string;
   readonly time: string;
-  readonly table: string;
-  readonly kind: Kind;
+  /** The table and the key. */
+  readonly title: string;
+  readonly description: string;
+  readonly notes: readonly string[];
+  /** The name, the winning value and the losing value of each column that differs or has collided. */
+  readonly differences: readonly string[][];
   readonly movedIds?: string[][];
-  readonly winner: { readonly node: string; readonly row: Row };
-  readonly loser: { readonly node: string; readonly row: Row };
+  /** The columns in which a displaced row has collided with the winner. */
+  readonly unique?: readonly string[];
+  /** True if the winner has since been changed or deleted. */
+  readonly hasChanged: boolean;
+  readonly winner: { readonly node: string };
+  readonly loser: { readonly node: string; readonly row: object | null };
   readonly restoreCommand: string;
   readonly dismissCommand: string;
 }
@@ -161,6 +169,8 @@ export interface State {
   /** Null while the node is starting. */
   readonly report: Report | null;
   readonly ready: boolean;
+  /** What to run if the node stops responding. */
+  readonly statusCommand?: string;
   /** The free space on the database's volume, unless that has no fixed size. */
   readonly freeBytes?: number;
   /** Present if the site has several databases. The first is the main one. */
@@ -171,6 +181,8 @@ export interface State {
   /** Worst first. */
   readonly concerns: readonly Concern[];
   readonly nodes: readonly ShownNode[];
+  /** The last list that was not empty. Present while `nodes` is empty, as during a broker outage. */
+  readonly knownNodes?: readonly ShownNode[];
   /** False if `nodes` is missing or out of date. */
   readonly nodesCurrent: boolean;
   readonly totals?: string;

@@ -7,6 +7,7 @@ import {
   quoteShellWord,
   SHORT_ID_LENGTH,
 } from "../../core/format.ts";
+import { toApplicationName } from "../../core/table_filter.ts";
 import { sum } from "../../core/numbers.ts";
 import { findTimestampConflicts } from "../../doctor/timestamp_conflicts.ts";
 import { UNKNOWN_ORIGIN } from "../../replication/apply/precedence.ts";
@@ -20,6 +21,8 @@ const MAX_LISTED_RUNS = 10;
 const MAX_VALUE_LENGTH = 44;
 /** The number of equal characters shown before the first difference in a long value. */
 const CONTEXT_LENGTH = 12;
+/** Characters that look like a plain space, or like nothing. */
+const INVISIBLE_CHARACTER = /(?! )[\p{Zs}\p{Cf}]/gu;
 
 const KIND_DESCRIPTIONS: Readonly<Record<ConflictKind, string>> = {
   "insert/insert": "two nodes inserted rows with the same ID; one row was overwritten",
@@ -79,7 +82,10 @@ export function formatConflicts(
     ...lost === undefined ? [] : [
       ["To write a losing row back:", `${command} --restore ID`],
       ["To keep the winner:", `${command} --dismiss ID`],
-      ["To keep all winners in a table:", `${command} --dismiss all --table ${quoteShellWord(lost.table)}`],
+      [
+        "To keep all winners in a table:",
+        `${command} --dismiss all --table ${quoteShellWord(toApplicationName(lost.table))}`,
+      ],
     ],
     ...groups.some(({ kind }) => kind === "renumbered")
       ? [["Once no old ID is in use:", `${command} --dismiss ID`]]
@@ -109,7 +115,7 @@ function survey(conflicts: Iterable<ConflictReport>, limit: number): Survey {
       resolved++;
       continue;
     }
-    const name = `${describe(conflict)} ${table}`;
+    const name = `${describeConflict(conflict)} ${table}`;
     groups.set(name, { id, table, kind, count: (groups.get(name)?.count ?? 0) + 1 });
     for (const found of findTimestampConflicts([conflict])) timestamps.set(JSON.stringify(found), found);
   }
@@ -118,7 +124,7 @@ function survey(conflicts: Iterable<ConflictReport>, limit: number): Survey {
   return { ranks, groups: sorted, resolved, timestamps: [...timestamps.values()] };
 }
 
-function describe({ id, kind }: Pick<ConflictReport, "id" | "kind">): string {
+export function describeConflict({ id, kind }: Pick<ConflictReport, "id" | "kind">): string {
   if (id.startsWith(`${REPLACED_PREFIX}-`)) return "a forced restore replaced newer values";
   return id.startsWith("orphan-") ? "the row's parent was removed, so ON DELETE was applied" : KIND_DESCRIPTIONS[kind];
 }
@@ -126,7 +132,9 @@ function describe({ id, kind }: Pick<ConflictReport, "id" | "kind">): string {
 function formatSummary(groups: readonly Group[], unresolved: number): string[] {
   if (groups.length === 0) return ["No unresolved conflicts."];
   const lost = sum(groups.filter(({ kind }) => losesRecord(kind)).map(({ count }) => count));
-  const rows = groups.map((group) => [`  ${group.table}`, String(group.count), describe(group)]);
+  const rows = groups.map((
+    group,
+  ) => [`  ${toApplicationName(group.table)}`, String(group.count), describeConflict(group)]);
   const losses = lost === 0 ? "" : `, including ${formatCount(lost, "lost record")}`;
   return [
     `${formatCount(unresolved, "unresolved conflict")}${losses}:`,
@@ -134,22 +142,33 @@ function formatSummary(groups: readonly Group[], unresolved: number): string[] {
   ];
 }
 
-function formatEntry(
-  { id, time, table, kind, winner, loser, key = [], unique = [], renumbered, resolution }: ConflictReport,
-): string[] {
-  const row = loser.row ?? winner.row ?? {};
-  const keyText = key.map((column) => `${column} = ${shorten(formatValue(row[column]), 0)}`).join(", ");
+function formatEntry(conflict: ConflictReport): string[] {
+  const { id, time, winner, loser, renumbered, resolution } = conflict;
   const state = resolution ? `  (${resolution})` : "";
   const title = (name: string, { node }: ConflictSide) => `${name} (node ${node.slice(0, SHORT_ID_LENGTH)})`;
   const cells = renumbered
     ? [[title("old ID", loser), "new ID"], ...formatRuns(renumbered.runs)]
-    : [["", title("winner", winner), title("loser", loser)], ...listDifferences(kind, winner, loser, key, unique)];
+    : [["", title("winner", winner), title("loser", loser)], ...listDifferences(conflict)];
   return [
     `${id}  ${time}${state}`,
-    `  ${table}${keyText === "" ? "" : ` (${keyText})`}: ${describe({ id, kind })}`,
-    ...id.endsWith(UNCAPTURED_SUFFIX) && kind !== "insert/insert" ? [`  ${UNCAPTURED_NOTE}`] : [],
-    ...loser.node === UNKNOWN_ORIGIN ? [`  ${SNAPSHOT_NOTE}`] : [],
+    `  ${nameRow(conflict)}: ${describeConflict(conflict)}`,
+    ...listNotes(conflict).map((note) => `  ${note}`),
     ...alignColumns(cells).map((line) => `    ${line}`),
+  ];
+}
+
+/** Returns the table and the key, as in "page (id = 1)". */
+export function nameRow({ table, winner, loser, key = [] }: ConflictReport): string {
+  const row = loser.row ?? winner.row ?? {};
+  const keyText = key.map((column) => `${column} = ${shorten(formatValue(row[column]), 0)}`).join(", ");
+  return `${toApplicationName(table)}${keyText === "" ? "" : ` (${keyText})`}`;
+}
+
+/** Lists the reasons why an entry may not be a loss. */
+export function listNotes({ id, kind, loser }: ConflictReport): string[] {
+  return [
+    ...id.endsWith(UNCAPTURED_SUFFIX) && kind !== "insert/insert" ? [UNCAPTURED_NOTE] : [],
+    ...loser.node === UNKNOWN_ORIGIN ? [SNAPSHOT_NOTE] : [],
   ];
 }
 
@@ -162,13 +181,7 @@ export function formatRuns(runs: NonNullable<ConflictReport["renumbered"]>["runs
 }
 
 /** Returns the name, winning value and losing value of each column that differs or is part of the UNIQUE value. */
-function listDifferences(
-  kind: ConflictKind,
-  winner: ConflictSide,
-  loser: ConflictSide,
-  key: readonly string[],
-  unique: readonly string[],
-): string[][] {
+export function listDifferences({ kind, winner, loser, key = [], unique = [] }: ConflictReport): string[][] {
   const columns = [...new Set([...Object.keys(winner.row ?? {}), ...Object.keys(loser.row ?? {})])];
   // The table may still have an earlier version of a skipped row.
   const absent = kind === "skipped" && winner.row === null ? "(not written)" : "(deleted)";
@@ -198,7 +211,8 @@ function formatValue(value: unknown): string {
   if (value === undefined) return "(absent)";
   if (value === null) return "NULL";
   if (typeof value === "object" && "hex" in value) return `x'${value.hex}'`;
-  return typeof value === "string" ? JSON.stringify(value) : String(value);
+  if (typeof value !== "string") return String(value);
+  return JSON.stringify(value).replace(INVISIBLE_CHARACTER, (found) => `\\u{${found.codePointAt(0)!.toString(16)}}`);
 }
 
 function shorten(text: string, start: number): string {

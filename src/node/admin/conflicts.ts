@@ -2,9 +2,6 @@
 import type { Database } from "../../core/database_interface.ts";
 import { EXIT, MarmotError } from "../../core/errors.ts";
 import { formatCommand, quoteShellWord } from "../../core/format.ts";
-import { readSchema, type Table } from "../../sqlite/catalog/introspect.ts";
-import { findUniqueInputs } from "../../sqlite/catalog/merge_rules.ts";
-import { SchemaHistory } from "../../sqlite/metadata/schema_history.ts";
 import { withDatabase } from "../../state/data_directory.ts";
 import { transaction } from "../../sqlite/driver/connection.ts";
 import {
@@ -21,11 +18,12 @@ import {
 import { readCapturedTables } from "../../sqlite/metadata/id_partitions.ts";
 import { hasInternalTables } from "../../sqlite/catalog/internal_tables.ts";
 import { fold } from "../../sqlite/driver/quote.ts";
+import { readMirroredTables } from "../../sqlite/mirror/virtual_tables.ts";
 import { recordLoggedWrites } from "../../sqlite/writer/logged_writes.ts";
 import { restoreRow } from "../../sqlite/writer/restore_conflict_row.ts";
 import { listRemoteOverflows } from "../../sqlite/metadata/overflow_summary.ts";
 import { describeUnlistedConflicts } from "../../state/status.ts";
-import { toJsonValue } from "../../wire/change.ts";
+import { ConflictContext } from "./conflict_context.ts";
 import { OverflowAccess } from "./overflow_access.ts";
 
 /** A conflict in the format of `marmot conflicts --json`. */
@@ -63,32 +61,22 @@ export function listConflicts(dbPath: string, filter: ConflictFilter): Promise<r
 }
 
 /** Like `listConflicts`, but reads the overflow file only as the result is used. Its entries come first. */
-export function iterateConflicts(dbPath: string, filter: ConflictFilter): IteratorObject<ConflictReport> {
+export function iterateConflicts(dbPath: string, wanted: ConflictFilter): IteratorObject<ConflictReport> {
   return withConflictLog(dbPath, true, (db) => {
-    const [{ tables }, names] = [readSchema(db, true), SchemaHistory.read(db)];
+    const [context, filter] = [new ConflictContext(db), resolveMirror(db, wanted)];
     // The log is read first, so that an entry which moves to the file meanwhile is not missed.
     const [logged, overflow] = [readConflicts(db, filter), new OverflowAccess(dbPath, db)];
     if (logged.length === 0) requireKnownTable(db, overflow, filter);
     const ids = new Set(logged.map(({ id }) => id));
     const all = [overflow.read([filter]).filter(({ id }) => !ids.has(id)), logged].values().flatMap((part) => part);
-    return all.map(toConflictReport).map((report) => {
-      const table = tables.get(fold(names.resolveTable(report.table)?.name ?? report.table));
-      return report.kind === "displaced" && table ? { ...report, unique: findCollidedColumns(report, table) } : report;
-    });
+    return all.map((conflict) => context.addCollidedColumns(toConflictReport(conflict)));
   });
 }
 
-/** Returns the columns of the constraints in which the rows are equal. If none is, an expression made them collide. */
-function findCollidedColumns({ winner, loser }: ConflictReport, table: Table): string[] {
-  const constraints = table.uniques.map((unique) => {
-    const inputs = findUniqueInputs({ ...table, uniques: [{ ...unique, where: null }] });
-    return table.columns.filter((column) => inputs.includes(fold(column)));
-  });
-  const compared = ({ row }: ConflictSide, column: string) => fold(JSON.stringify(toJsonValue(row?.[column] ?? null)));
-  const isEqual = (column: string) =>
-    loser.row?.[column] !== null && compared(winner, column) === compared(loser, column);
-  const equal = constraints.filter((columns) => columns.every(isEqual));
-  return [...new Set((equal.length > 0 ? equal : constraints).flat())];
+/** The log has a virtual table's conflicts under the name of its mirror. */
+function resolveMirror(db: Database, filter: ConflictFilter): ConflictFilter {
+  const virtual = readMirroredTables(db).find(({ name }) => fold(name) === fold(filter.table ?? ""));
+  return virtual === undefined ? filter : { ...filter, table: virtual.mirror };
 }
 
 /** Describes the conflicts, of all tables, that this node cannot list. */
@@ -136,12 +124,13 @@ export function restoreConflicts(
 
 /**
  * Marks conflicts as resolved without changing any rows.
- * @param selection the IDs of the conflicts, or a filter that selects them
+ * @param wanted the IDs of the conflicts, or a filter that selects them
  * @returns the number of conflicts that were unresolved
  * @throws MarmotError (refused) if an ID does not exist. Nothing is dismissed in that case.
  */
-export function dismissConflicts(dbPath: string, selection: readonly string[] | ConflictFilter): number {
+export function dismissConflicts(dbPath: string, wanted: readonly string[] | ConflictFilter): number {
   return changeConflictLog(dbPath, (db, overflow) => {
+    const selection = "length" in wanted ? wanted : resolveMirror(db, wanted);
     const selected = "length" in selection
       ? requireConflicts(db, overflow, selection, "dismiss")
       : readConflicts(db, selection);

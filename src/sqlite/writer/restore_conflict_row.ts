@@ -150,7 +150,7 @@ function restoreSkipped(db: Database, schema: Schema, table: Table, row: Row, or
 }
 
 /** Maps the row's values to the table's current column names, omitting dropped columns. */
-function mapToCurrentColumns({ columns, changes }: TableChanges, table: Table, names: SchemaHistory): Row {
+export function mapToCurrentColumns({ columns, changes }: TableChanges, table: Table, names: SchemaHistory): Row {
   const present = new Map(table.columns.map((column) => [fold(column), column]));
   return columns.flatMap((column, index) => {
     const currentName = names.resolveColumn(table.name, column, new Set(present.keys()));
@@ -181,7 +181,7 @@ function write(db: Database, sql: string, values: readonly DriverValue[]): void 
   }
 }
 
-function pickKey({ key }: Table, row: Row): SqlValue[] {
+export function pickKey({ key }: Table, row: Row): SqlValue[] {
   return key.map((column) => row.find(([candidate]) => candidate === column)?.[1] ?? null);
 }
 

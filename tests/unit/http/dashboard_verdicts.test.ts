@@ -2,6 +2,7 @@
 import assert from "node:assert/strict";
 import { createHash } from "node:crypto";
 import { test } from "node:test";
+import { parseArguments } from "../../../src/cli/parse.ts";
 import type { ListedNode } from "../../../src/cluster/node_directory.ts";
 import type { StreamReplica } from "../../../src/core/change_stream_interface.ts";
 import type { Problem } from "../../../src/core/problems.ts";
@@ -18,6 +19,7 @@ import { openDatabase } from "../../../src/sqlite/driver/connection.ts";
 import { FAULT_ADVICE } from "../../../src/core/fault_codes.ts";
 import type { Fault } from "../../../src/state/faults.ts";
 import { waitUntil } from "../../harness/processes/cluster.ts";
+import { runProgram } from "../../harness/runner/process.ts";
 import { memoryCluster } from "../../harness/in_process/memory_cluster.ts";
 
 const DB = "/srv/my shop.db";
@@ -101,6 +103,46 @@ test("a machine can be lost only while more brokers are current than a quorum ne
   for (const report of [{ connected: false }, { problems: [problem({ subject: "broker" })] }]) {
     assertAnswers({ report }, "At risk | No | Bring the brokers back");
   }
+});
+
+test("a new outage is unknown, because the brokers also restart when they form a cluster", () => {
+  const report = { connected: false, problems: [problem({ subject: "broker", since: new Date().toISOString() })] };
+  assertAnswers({ report }, "Unknown | Unknown | Wait a moment");
+  assertAnswers(
+    { quorum: findWeakestQuorum([[{ server: "new", state: "current", isLeader: true }]]) },
+    "Yes | Unknown | Wait a moment",
+  );
+});
+
+test("a forgotten broker is replaced, but an external one is brought back", () => {
+  const quorum = quorumOf("current", "current", "away");
+  assertAnswers({ quorum, nodes: listNodes({}, {}) }, "Yes | No | Add a machine");
+  const external = { server: undefined };
+  assertAnswers({ quorum, nodes: listNodes(external, external) }, "Yes | No | Bring back 1 broker");
+});
+
+test("a broker whose name the leader does not know is not taken for a forgotten one", () => {
+  const unnamed = { server: "Server name unknown at this time (peerID: x)", state: "away", isLeader: false } as const;
+  const quorum = findWeakestQuorum([[...listReplicas("current", "current"), unnamed]]);
+  assertAnswers({ quorum, nodes: listNodes({}, {}, { state: "silent" }) }, "Not entirely | No | Bring back web3");
+});
+
+test("a command that this node cannot run names another node, with that node's path", () => {
+  const suggest = (changes: Changes) => {
+    const { command, commandNode } = decide(changes).verdicts.action;
+    return [commandNode, command];
+  };
+  const other = { name: "web2:/data/b.db", server: "s1", backup: { failure: null } };
+  const nodes = listNodes({ server: undefined }, other);
+  assert.deepEqual(suggest({ nodes, quorum: quorumOf("current") }), ["web2", "marmot invite /data/b.db"]);
+  const untested = { ...BACKUP, hasStore: false, storeUp: null, tested: null };
+  assert.deepEqual(
+    suggest({ nodes: listNodes({}, { ...other, server: "s2" }, {}), backup: untested }),
+    ["web2", "marmot verify /data/b.db --restore"],
+  );
+  const faults = [{ ...fault("degraded"), remedy: "Run: marmot cleanup /data/b.db" }];
+  assert.deepEqual(suggest({ nodes: listNodes({}, { faults }, {}) }), ["web2", "marmot cleanup /data/b.db"]);
+  assert.equal(suggest({ nodes: listNodes({}, {}, {}, { faults, role: "device" }) })[1], undefined);
 });
 
 test("a rewind blocks this node, and is not blamed on the brokers", () => {
@@ -239,6 +281,36 @@ test("every other error of the doctor puts data at risk, and a remedy's command 
       remedy.includes(DB) ? remedy.slice(remedy.lastIndexOf("marmot ")) : undefined,
     );
     assert.ok(!concern!.advice.includes(DB), kind);
+  }
+});
+
+test("the parser accepts the command of every fault, finding and concern, and finds the database in it", async () => {
+  const kinds = [...listFindingKinds("error"), ...listFindingKinds("warning")];
+  const situations: Changes[] = [
+    { report: { doctor: buildFindings(Object.fromEntries(kinds.map((kind) => [kind, [{ table: "t" }]])), DB) } },
+    { report: { connected: false, doctor: undefined, conflicts: { all: 1, sameId: 0, unresolved: 1 } }, backup: null },
+    {
+      report: { silentMs: 61_000, migration: { node: "2", phase: "blocked" } },
+      pendingSeconds: 11,
+      nodes: [],
+      quorum: null,
+    },
+    { nodes: listNodes({}, { state: "silent" }, { state: "stopped" }), quorum: quorumOf("current", "current", "away") },
+    {
+      nodes: listNodes({}, { faults: [{ ...fault("degraded"), id: "fault-0123456789ab" }] }),
+      quorum: quorumOf("current"),
+    },
+    { quorum: quorumOf("current"), backup: { ...BACKUP, storeUp: false, tested: null } },
+  ];
+  const concerns = situations.flatMap((changes) => decide(changes).concerns);
+  const inText = concerns.flatMap(({ advice }) => advice.match(/(?<=`)marmot [^`]+/g) ?? []);
+  // These name a way to start the application, whose command only the user knows.
+  const complete = inText.filter((command) => !/^marmot (serve|run|lock)\b/.test(command));
+  const commands = new Set([...concerns.flatMap(({ command }) => command ?? []), ...complete]);
+  assert.ok(commands.size > 15);
+  for (const command of commands) {
+    const { stdout } = await runProgram(["sh", "-c", `marmot() { printf '%s\\n' "$@"; }; ${command}`]);
+    assert.equal(parseArguments(stdout.trimEnd().split("\n")).flags.dbPath, DB, command);
   }
 });
 
