@@ -27,7 +27,7 @@ const MAX_DROPPED_TABLES = 100;
 const MAX_FAULTS = 5;
 const MAX_CAUSE_LENGTH = 500;
 /** Every node notices these faults of the cluster. If devices reported them, a broken one would not stand out. */
-const SHARED_FAULTS = ["broker_offline", "single_broker", "backup_stale", "verification_unanswered"];
+export const SHARED_FAULTS = ["broker_offline", "single_broker", "backup_stale", "verification_unanswered"];
 /** Caches the schema digest of each node in this process. */
 const digests = new WeakMap<NodePlace, SchemaDigestCache>();
 

@@ -70,7 +70,7 @@ test("a device hears no scrape, but reports its faults and renews its report una
   assert.doesNotMatch((await readReport()).call!, /^servers-/);
 });
 
-test("marmot nodes begins with the totals and the faults, as text", async () => {
+test("marmot nodes begins with the missing nodes, the totals and the faults, as text", async () => {
   await using server = await startDeviceServer();
   await server.addDevice("a", "offline");
   const faults = [
@@ -85,10 +85,11 @@ test("marmot nodes begins with the totals and the faults, as text", async () => 
     "--nats-url",
     server.url,
   ]);
-  const lines = stdout.split("\n");
+  const [missing, ...lines] = stdout.split("\n");
+  assert.match(missing!, /^Missing: z:\/app\.db does not respond \(last contact 2\S+\)$/, stderr);
   assert.match(lines[0]!, /^3 nodes: .*1 offline.*; 1 with faults$/, stderr);
   assert.equal(lines[1], "error replication_blocked on z:/app.db, node: x\\u000a\\u001b[2J");
   assert.equal(lines[3], "error backup_failing on z:/app.db, node: denied");
-  assert.match(lines[7]!, /^z .* silent, last contact 2\S+ .* unknown +same/);
-  assert.match(lines[9]!, /^a .* offline, last contact 2\S+ .* unknown +same/);
+  assert.match(lines[7]!, /^z .* silent, last contact 2\S+ .* unknown +equal/);
+  assert.match(lines[9]!, /^a .* offline, last contact 2\S+ .* unknown +equal/);
 });

@@ -291,7 +291,7 @@ test("lists the cluster's nodes and locks out a forgotten node", async (cluster)
   assert.deepEqual([(await findNode("a.db")).state, (await findNode("other/my.db")).state], ["runs", "runs"]);
   assert.match(
     await expectSuccess(marmot("nodes")),
-    /other\/my\.db +\d\S+ +running +no +0 +same[^]*No snapshot has been taken yet/,
+    /other\/my\.db +\d\S+ +running +0 +0 +equal[^]*No snapshot has been taken yet/,
   );
   await other.marmot.kill();
   await a.app.run("INSERT INTO page VALUES (-1, 'it does not get this')");

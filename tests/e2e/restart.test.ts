@@ -215,7 +215,7 @@ test("a site stops its application and exits when its node has a fatal error", a
   assert.match(stdout, /1 with faults\nerror duplicate_identity on .*same identity/);
   const [, fault] = /clear it: marmot forget \S+ (fault-\w+)/.exec(stdout)!;
   assert.match((await runCommand("forget", cluster.a.path, fault!)).stdout, /Cleared the fault duplicate_identity/);
-  assert.match((await runCommand("nodes", cluster.a.path)).stdout, /1 node: .*none with faults/);
+  assert.match((await runCommand("nodes", cluster.a.path)).stdout, /^1 node: 1 (silent|stopped)\n\n/m);
   assert.match((await runCommand("forget", cluster.a.path, fault!)).stderr, /the cluster has no such fault/);
 });
 

@@ -3,7 +3,15 @@ import type { Broker } from "../../core/broker_interface.ts";
 import { alignColumns, formatCount, joinLines, SHORT_ID_LENGTH } from "../../core/format.ts";
 import { formatClearCommand, type ListedFault, readRecordedFaults } from "../../cluster/fault_records.ts";
 import { type ListedNode, listNodes } from "../../cluster/node_directory.ts";
-import { describeState, formatTotals, isFaulty, sortWorstFirst } from "../../cluster/node_summary.ts";
+import {
+  describeState,
+  formatTotals,
+  isFaulty,
+  isMissing,
+  listClusterFaults,
+  listOwnFaults,
+  sortWorstFirst,
+} from "../../cluster/node_summary.ts";
 import { listVanished, type VanishedNode } from "../../cluster/vanished_nodes.ts";
 import { readLastSnapshot, type SnapshotSummary } from "../../snapshot/scheduler.ts";
 import { readLastCachedSnapshot } from "../../snapshot/broker_cache_scheduler.ts";
@@ -42,7 +50,9 @@ export async function nodes(
   const brokers = await listBrokers(context.dbPath);
   // A node that has left, or has a new ID, can leave faults behind.
   const leftBehind = [...recorded].filter(([id]) => !listed.some((node) => node.id === id)).flatMap(([id, faults]) =>
-    faults.flatMap((fault) => describeFault(fault, `the former node ${id.slice(0, SHORT_ID_LENGTH)}`, context.dbPath))
+    faults.flatMap((fault) =>
+      describeFault(fault, `on the former node ${id.slice(0, SHORT_ID_LENGTH)}`, context.dbPath)
+    )
   );
   const text = [
     formatNodeTable(shown, context.dbPath),
@@ -97,14 +107,29 @@ async function listKnownSnapshots(broker: Broker, signal: AbortSignal): Promise<
 /** A node with the time and location of its latest available snapshot. */
 type NodeWithSnapshot = ListedNode & { readonly snapshot?: string; readonly snapshotStore?: string };
 
-function describeFault(fault: ListedFault, node: string, dbPath: string): string[] {
+function describeFault(fault: ListedFault, place: string, dbPath: string): string[] {
   return [
-    `${fault.severity} ${fault.code} on ${node}, ${formatFault(fault)}`,
+    `${fault.severity} ${fault.code} ${place}, ${formatFault(fault)}`,
     `  ${fault.remedy}`,
     ...fault.id === undefined
       ? []
       : [`  If the fault remains afterwards, clear it: ${formatClearCommand(fault, dbPath)}`],
   ];
+}
+
+/** Names the missing nodes first, because they explain most of what the others report. */
+function formatVerdict(sorted: readonly ListedNode[], dbPath: string): string[] {
+  const missing = sorted.filter(isMissing).map(({ name, state, lastContact = "unknown" }) =>
+    `Missing: ${name} ${state === "stopped" ? "has been stopped" : "does not respond"} (last contact ${lastContact})`
+  );
+  const own = sorted.flatMap((node) =>
+    listOwnFaults(node).flatMap((fault) => describeFault(fault, `on ${node.name}`, dbPath))
+  );
+  const shared = listClusterFaults(sorted).flatMap(({ fault, reporters: [first, ...others] }) => {
+    const more = others.length === 0 ? "" : ` and ${others.length} more`;
+    return describeFault(fault, `in the cluster (reported by ${first}${more})`, dbPath);
+  });
+  return [...missing, formatTotals(sorted), ...own, ...shared];
 }
 
 function formatNodeTable(nodes: readonly NodeWithSnapshot[], dbPath: string): string {
@@ -122,9 +147,9 @@ function formatNodeTable(nodes: readonly NodeWithSnapshot[], dbPath: string): st
       ...hasRoles ? [node.role ?? "full"] : [],
       version,
       state === "runs" ? running : `${describeState(node)}, last contact ${lastContact}`,
-      behind.messages > 0 ? lag : stops.length > 0 ? "unknown" : "no",
+      behind.messages > 0 ? lag : stops.length > 0 ? "unknown" : "0",
       state === "runs" ? String(pending) : "unknown",
-      schema === commonSchema ? "same" : "differs",
+      schema === commonSchema ? "equal" : "different",
       snapshot,
     ];
   });
@@ -139,10 +164,7 @@ function formatNodeTable(nodes: readonly NodeWithSnapshot[], dbPath: string): st
     "schema",
     "snapshot",
   ];
-  const faults = sorted.flatMap(({ name, faults = [] }) =>
-    faults.flatMap((fault) => describeFault(fault, name, dbPath))
-  );
-  return joinLines([formatTotals(nodes), ...faults, "", ...alignColumns([header, ...rows])]);
+  return joinLines([...formatVerdict(sorted, dbPath), "", ...alignColumns([header, ...rows])]);
 }
 
 function formatBrokerTable(brokers: readonly ListedBroker[], nodes: readonly ListedNode[]): string {
