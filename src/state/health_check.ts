@@ -60,7 +60,8 @@ export function formatProblem(problem: Problem): string {
   return formatFault({ ...problem, cause: problem.reason });
 }
 
-function findFailure(report: StatusReport): { readonly reason: string; readonly ageMs?: number } | undefined {
+/** Returns the main reason why the check fails on this report, if it does. */
+export function findFailure(report: StatusReport): { readonly reason: string; readonly ageMs?: number } | undefined {
   const { faults = [], problems = [], silentMs = 0 } = report;
   // A full disk explains why the node has stopped or is silent.
   if (report.diskFull === undefined) {

@@ -534,18 +534,12 @@ export function formatStatus(report: StatusReport, main?: StatusReport): string 
     ...formatIdentityLines(report),
     ...formatProcessLines(report).filter((line) => main === undefined || !formatProcessLines(main).includes(line)),
   ];
-  for (const { stream, cursor, end, publisher, stopped, behindSeconds = 0 } of report.starting ? [] : report.shards) {
-    const behind = behindSeconds === 0 ? "" : ` (${behindSeconds} s behind)`;
-    const isStarting = publisher === "starting" || publisher === "marking";
-    const state = !isStarting ? publisher : report.connected ? "starting" : "disconnected";
-    const stop = stopped === null ? "" : `; stopped: ${stopped}`;
-    lines.push(`shard      ${stream} cursor ${cursor} of ${end}${behind}, publisher ${state}${stop}`);
-  }
+  if (report.starting === undefined) lines.push(...formatShardLines(report));
   const total = report.pending.reduce((sum, { entries }) => sum + entries, 0);
   const tables = report.pending.map(({ table, entries }) => `${table} ${entries}`).join(", ");
   lines.push(`pending    ${total}${total === 0 ? "" : ` (${tables})`}`);
   if (report.files !== undefined) lines.push(`uploads    ${describeBacklog(report.files)}`);
-  if (report.position) lines.push(`position   ${report.position}`);
+  if (report.position) lines.push(`position   ${report.position} (for marmot wait on another node)`);
   if (report.commitWait) lines.push(`commit     waits for ${COMMIT_WAITS[report.commitWait]}`);
   if (report.migration) lines.push(`migration  ${describeMigration(report.migration)}`);
   if (report.lease && !main) lines.push(`lease      ${describeLease(report.lease, report.node)}`);
@@ -557,7 +551,7 @@ export function formatStatus(report: StatusReport, main?: StatusReport): string 
     const { sent, received } = report.proxy.forwarded;
     lines.push(`forwarded  requests: ${sent} to other nodes, ${received} from other nodes`);
   }
-  for (const { table, changes } of report.parked) lines.push(`parked     ${table}: ${changes} changes`);
+  for (const { table, changes } of report.parked) lines.push(`parked     ${table}: ${formatCount(changes, "change")}`);
   for (const copy of report.copies ?? []) lines.push(`copy       ${copy}: delete it once you need nothing from it`);
   for (const { table, next } of report.largeIds ?? []) {
     lines.push(
@@ -576,6 +570,22 @@ export function formatStatus(report: StatusReport, main?: StatusReport): string 
   }
   for (const { name, reason } of report.excluded) lines.push(`excluded   ${name}: ${reason}`);
   return joinLines(lines);
+}
+
+/** Counts the messages that the node knows of, and whose changes its tables lack. */
+export function countUnapplied({ shards }: Pick<StatusReport, "shards">): number {
+  return shards.reduce((total, shard) => total + Math.max(0, shard.end - getReachedSequence(shard)), 0);
+}
+
+/** A node without a connection cannot know that it has everything. */
+function formatShardLines(report: StatusReport): string[] {
+  const unapplied = countUnapplied(report);
+  const seconds = Math.max(0, ...report.shards.map(({ behindSeconds = 0 }) => behindSeconds));
+  const age = seconds === 0 ? "" : `, ${seconds} s`;
+  return [
+    ...report.connected || unapplied > 0 ? [`behind     ${formatCount(unapplied, "message")}${age}`] : [],
+    ...report.shards.flatMap(({ stream, stopped }) => stopped === null ? [] : `stopped    ${stream}: ${stopped}`),
+  ];
 }
 
 function formatIdentityLines(report: StatusReport): string[] {

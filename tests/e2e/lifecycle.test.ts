@@ -247,7 +247,7 @@ localSchemaTest(
     });
     assert.deepEqual((await readStatusReport(a)).pending, [{ table: "t", entries: 1 }]);
     const text = await marmot(a, "status");
-    assert.match(text.stdout, /marmot-changes-1/);
+    assert.match(text.stdout, /^Not healthy: (broker|shard marmot-changes-1): .*^pending +1 \(t 1\)$/ms);
     await a.stop();
     assert.equal((await readStatusReport(a)).running, false);
   },

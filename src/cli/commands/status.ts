@@ -2,6 +2,7 @@
 import { readNodeOptions } from "../../app/saved_settings.ts";
 import { sleepUnlessAborted } from "../../core/async.ts";
 import { errorMessage, unlessFailing } from "../../core/errors.ts";
+import { joinLines } from "../../core/format.ts";
 import { addFindings, type DoctorSettings, type ExaminedStatus } from "../../doctor/examine.ts";
 import { formatSummary } from "../../doctor/format.ts";
 import { mergeFindings } from "../../doctor/site_findings.ts";
@@ -11,6 +12,7 @@ import { readSite } from "../../state/site_file.ts";
 import { combineLeases, formatStatus, readStatus } from "../../state/status.ts";
 import type { CommandContext } from "./context.ts";
 import type { Report } from "./output.ts";
+import { formatVerdict } from "./status_verdict.ts";
 import { collectReports, combineReports } from "./whole_site.ts";
 
 /** The summary is an addition to another command's work, so it does not wait long for a lock. */
@@ -27,13 +29,16 @@ export async function status(context: CommandContext): Promise<Report> {
     return { text: "", json: examined, examined };
   });
   const all = reports.filter((report) => "examined" in report).map(({ name, examined }) => ({ name, ...examined }));
-  return combineReports(reports.map((report) => {
+  const combined = combineReports(reports.map((report) => {
     if (!("examined" in report)) return report;
     const text = report.name === all[0]!.name
       ? formatFirst(all, context.dbPath)
       : formatStatus(report.examined, all[0]!);
     return { ...report, text };
   }));
+  const unreadable = reports.find((report) => !("examined" in report));
+  const verdict = unreadable ? `Not healthy: ${unreadable.text}` : formatVerdict(all);
+  return { ...combined, text: `${joinLines([verdict])}\n\n${combined.text}` };
 }
 
 function formatFirst(all: readonly (ExaminedStatus & { readonly name: string })[], dbPath: string): string {

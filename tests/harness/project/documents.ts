@@ -96,7 +96,7 @@ const VARYING = new RegExp(
     /\b[\da-f]{8}(?:[\da-f]{24})?\b(?:-[\w-]+)?/, // Node IDs, conflict IDs and positions
     /(?:[\w.-]+:)?\/[\w./-]*\w/, // Locations and paths
     /\b\d+(?:\.\d+){2,}(?::\d+)?/, // Versions and addresses
-    /[\d.]+ KB|(?<=process )\d+|(?<=cursor )(?<cursor>\d+) of \k<cursor>/,
+    /[\d.]+ KB|(?<=process )\d+/,
     /(?<=running +)\d+ +\d+(?= +complete)/, // A broker's streams
     /\d+ changes?(?= since)/, // A migration can log a row again
   ].map(({ source }) => source).join("|"),

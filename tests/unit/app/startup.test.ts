@@ -33,7 +33,7 @@ test("commands say what a starting node waits for, and continue once it has star
     const reason = /starting.*waiting for the broker: no route/;
     const readText = async () => formatStatus(await readStatus(path));
     assert.ok(await pollUntil(async () => reason.test(await readText()), 10, runtime.clock, signal, 60_000));
-    assert.doesNotMatch(await readText(), /unreachable|never replicated|shard/);
+    assert.doesNotMatch(await readText(), /unreachable|never replicated|^behind/m);
     let now = 0;
     const clock = { now: () => now, sleep: () => Promise.resolve(void (now += 5_000)) };
     assert.match((await checkHealth(path, clock, signal)).failure!, reason);

@@ -215,7 +215,8 @@ test("the status prints each problem once, with its start time", () => {
   const formatLines = (status: StatusReport) => formatStatus(status).split("\n").slice(4);
   const faults = listFaults({ dbPath: "my.db", folder: "my.db-marmot" } as NodePlace, { ...report, problems });
   assert.deepEqual(formatLines({ ...report, faults }), [
-    "shard      changes-1 cursor 1 of 2, publisher ready; stopped: a gap",
+    "behind     1 message",
+    "stopped    changes-1: a gap",
     "pending    0",
     "parked     users: 3 changes",
     `problem    node: the disk is full (since ${since})`,
