@@ -128,6 +128,8 @@ export interface JoiningNode extends FollowingNode {
 export interface MembershipOptions extends IdOptions {
   readonly patternRole?: PatternRole | undefined;
   readonly hasTakenOver?: boolean | undefined;
+  /** To an operator, a site's further databases belong to the cluster of its main one. */
+  readonly isAuxiliary?: boolean;
   readonly rowidTables: boolean;
   readonly virtualTables?: boolean | undefined;
   readonly triggeredTables?: boolean | undefined;
@@ -283,7 +285,9 @@ export class Membership {
       await this.publishInitialDigests(registry, await readSeedDigests());
       this.isSeed = true;
     }
-    if (this.isSeed) return this.runtime.log.info("started a new cluster", { cluster: cluster.id });
+    if (this.isSeed) {
+      return this.runtime.log[options.isAuxiliary ? "debug" : "info"]("started a new cluster", { cluster: cluster.id });
+    }
     const hasFullHistory = streamStates.every(({ firstSequence }) => firstSequence <= 1);
     const isUnused = options.backfill && isEmpty(cluster.rows) && await areUnused(streams, this.signal);
     const rows = await readOwnDigests(cluster);

@@ -31,6 +31,8 @@ export interface HostSettings extends Pick<SiteHost, "isMainNew"> {
   readonly application?: { readonly startedAt: number | undefined } | undefined;
   /** The node offers a broker and runs no application, so it may lack parts of the site. It then takes no lease. */
   readonly mayBeWitness?: boolean;
+  /** Called once the main node has joined its cluster. */
+  readonly onJoined?: (() => void) | undefined;
   readonly brokerFailed?: Promise<MarmotError> | undefined;
   /** Stops a node with the only broker after another node has taken over. */
   readonly takeovers?: { readonly failed: Promise<MarmotError>; findObstacle(): Obstacle | undefined } | undefined;
@@ -110,6 +112,7 @@ export class Host {
     void this.settings.takeovers?.failed.then(this.failure.resolve);
     this.site = this.settings.createSite?.(this.buildSiteHost());
     void main.joined.then((broker) => this.followCluster(broker));
+    void main.joined.then(this.settings.onJoined);
     try {
       saveAuxiliaries(main.dbPath, this.auxiliaries);
       // A main node that has joined during its start shares the connection before the auxiliaries ask for it.

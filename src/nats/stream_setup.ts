@@ -115,7 +115,7 @@ export async function findStream(manager: JetStreamManager, name: string): Promi
 async function createStream(manager: JetStreamManager, plan: StreamPlan, log: Log): Promise<StreamInfo | undefined> {
   try {
     await manager.streams.add(buildStreamConfig(plan));
-    log.info("stream created", { stream: plan.name, subject: plan.subject, replicas: plan.replicas });
+    log.debug("stream created", { stream: plan.name, subject: plan.subject, replicas: plan.replicas });
     return undefined;
   } catch (error) {
     const code = jetStreamCode(error);

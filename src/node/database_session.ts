@@ -51,6 +51,8 @@ export interface DatabaseSessionContext extends
   > {
   readonly settings: Settings;
   readonly membership: Membership;
+  /** True if the database is Marmot's own, so that no application waits for its capture. */
+  readonly isInternal: boolean;
   /** The merge policy for a database that has never been replicated. */
   readonly initialMergePolicy: () => MergePolicy | undefined;
   /** Aborted when the node stops. */
@@ -149,11 +151,11 @@ export class DatabaseSession {
 
   /** Runs the replication loop until the session or the node stops. */
   run(): Promise<void> {
-    const { settings, place, nodeSignal } = this.context;
+    const { settings, place, nodeSignal, isInternal } = this.context;
     const { nodeId, engine } = this.replication;
     this.isReplicating = true;
     this.stopSharing = shareWithReports(this.db);
-    settings.runtime.log.info("capturing", {
+    settings.runtime.log[isInternal ? "debug" : "info"]("capturing", {
       node: nodeId,
       db: place.dbPath,
       tables: engine.installed.captured.size,

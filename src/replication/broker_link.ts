@@ -84,7 +84,7 @@ export class BrokerLink {
       for (const publisher of isConnected ? [] : engine.publishers) publisher.interrupt("the connection was lost");
       wake();
     }, { logsLoss: true });
-    if (this.isConnected) log.info("broker connection established", { broker: this.description });
+    if (this.isConnected) log.debug("broker connection established", { broker: this.description });
     signal.addEventListener("abort", unsubscribe, { once: true });
     this.tasks.push(monitorStreamSizes(broker, this.streamStates, runtime, problems, signal));
     this.tasks.push(new BacklogMonitor(this, engine, runtime, problems, this.options.isMigrating).run(signal));

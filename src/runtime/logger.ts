@@ -21,6 +21,8 @@ export interface LogOptions {
   readonly level: LogLevel;
   /** Whether text output uses terminal colors. */
   readonly colors: boolean;
+  /** Rewords the fields for a person. JSON keeps them as they are. */
+  readonly toTextFields?: (fields: LogFields) => LogFields;
   /** Synchronously writes one complete line, including its line break. */
   readonly write: (line: string) => void;
 }
@@ -37,8 +39,9 @@ const LEVEL_LABELS: Partial<Record<LogTapeLevel, string>> = {
 export function createLog(options: LogOptions): Log {
   const format = createFormatter(options);
   const lowest = LOGTAPE_LEVELS[options.level];
-  const logger = (level: LogTapeLevel) => (message: string, properties: LogFields = {}) => {
+  const logger = (level: LogTapeLevel) => (message: string, fields: LogFields = {}) => {
     if (compareLogLevel(level, lowest) < 0) return;
+    const properties = options.format === "text" ? options.toTextFields?.(fields) ?? fields : fields;
     const definedFields = Object.fromEntries(Object.entries(properties).filter(([, value]) => value !== undefined));
     const redacted = redactMessage(message);
     options.write(

@@ -66,6 +66,11 @@ export function toKind(name: string): DatabaseKind {
   return name === FILES_DATABASE ? "files" : "application";
 }
 
+/** Returns the name by which an operator knows a part of the site. JSON keeps the stored name. */
+export function toLabel(name: string): string {
+  return toKind(name) === "files" ? "uploads" : name;
+}
+
 /** @param folder the main database's data directory */
 export function filesDatabasePath(folder: string): string {
   return join(folder, "files.db");

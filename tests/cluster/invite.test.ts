@@ -325,8 +325,7 @@ soakOnly(test)("uses the running node's --broker-addr in an invitation by defaul
   // Only Linux has loopback addresses other than 127.0.0.1 by default.
   const address = `127.0.0.${process.platform === "linux" ? 2 : 1}:${await freePort()}`;
   const node = await startProgram([...marmotCommand(), "--db-path", path, "--create", "--broker-addr", address]);
-  await node.waitFor(/ connected broker=/);
-  assert.match(node.output, /to add another node, run:\nmarmot invite /);
+  await node.waitFor(/ connected broker=.*to add another node, run:\nmarmot invite /s);
   const invitation = await expectSuccess(runProgram([...marmotCommand(), "invite", "--db-path", path]));
   assert.deepEqual(parseInvitation(invitation).addresses, [address]);
   await node.waitFor(new RegExp(`gateway listening for remote nodes listen=${address}`));

@@ -69,7 +69,8 @@ test("a site starts, joins and restarts with a stalled broker and a fraction of 
   await serve(a, "--create");
   await throttle.stall(await findBroker(a), () => a.program.waitFor(waiting));
   const started = await a.write("started");
-  assert.doesNotMatch(a.program.output, /--nats-url/);
+  assert.doesNotMatch(a.program.output, /--nats-url|database=--files/);
+  assert.match(a.program.output, / connected database=uploads /);
 
   const invitation = await a.invite();
   await throttle.stall(a.program.pid, async () => {
@@ -86,10 +87,10 @@ test("a site starts, joins and restarts with a stalled broker and a fraction of 
   assertOneBrokerStart(a);
 
   await a.program.stop();
-  await serve(a);
+  await serve(a, "--log-level", "debug");
   const broker = await findBroker(a);
   // This line appears when the node has a connection but has not joined yet.
-  await a.program.waitFor("to add another node");
+  await a.program.waitFor("reached the broker");
   await throttle.stall(broker, () => a.program.waitFor(waiting));
   await a.expect("joined", joined);
   await b.expect("restarted", await a.write("restarted"));

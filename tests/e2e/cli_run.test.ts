@@ -128,8 +128,10 @@ test("logs the command that invites a node, and join-command works after the nod
   const flags = await embeddedBrokerFlags();
   await using marmot = await start("--db-path", dbPath, "--create", "--exclude", "cache *", ...flags);
   await marmot.waitFor(`to add another node, run:\nmarmot invite ${quoteShellWord(dbPath)}\n`);
-  // A start that is interrupted removes the empty file that it has created.
-  await marmot.waitFor(" connected ");
+  assert.deepEqual(
+    marmot.output.match(/(?<=INFO {2})[a-z ]+?(?= \w+=|, run:)/g)?.slice(0, 5),
+    ["embedded broker started", "started a new cluster", "capturing", "connected", "to add another node"],
+  );
   await marmot.stop();
   assert.doesNotMatch(marmot.output, /marmot clone/);
   const again = await run("join-command", "--db-path", dbPath);

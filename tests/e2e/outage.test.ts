@@ -171,9 +171,9 @@ isolatedClusterTests({ nodes: 1, prepare: PREPARE })(
     const node = await cluster.addNode("x");
     await node.app.script(`${PREPARE}; WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 200000)
       INSERT INTO t SELECT printf('%.100d', i), i, NULL FROM n`);
-    const starting = node.start("--stream-prefix", "alone", "--subject-prefix", "alone");
+    const starting = node.start("--stream-prefix", "alone", "--subject-prefix", "alone", "--log-level", "debug");
     starting.catch(() => {/* Awaited below. */});
-    await waitUntil("the node has reached the broker", () => Promise.resolve(node.log.includes("to add another node")));
+    await waitUntil("the node has reached the broker", () => Promise.resolve(node.log.includes("reached the broker")));
     cluster.server!.freeze();
     await node.marmot!.waitFor(/broker (connection lost|unreachable)/);
     cluster.server!.thaw();

@@ -10,11 +10,12 @@ import { mergeFindings } from "../../doctor/site_findings.ts";
 import { enableAutoincrementEverywhere } from "../../node/admin/id_report.ts";
 import { findDatabase } from "../../state/data_directory.ts";
 import { readProxyReport } from "../../state/proxy_report_file.ts";
+import { toLabel } from "../../state/site_file.ts";
 import { formatBackupLine, formatClusterLine, readStatus, type StatusReport } from "../../state/status.ts";
 import { withBroker } from "./connect.ts";
 import type { CommandContext } from "./context.ts";
 import type { Report } from "./output.ts";
-import { collectReports, combineReports, toLabel } from "./whole_site.ts";
+import { collectReports, combineReports } from "./whole_site.ts";
 
 interface DoctorRequest {
   /** Apply the safe remedies before reporting. */

@@ -3,9 +3,10 @@ import process from "node:process";
 import type { EffectiveConfig } from "../../config/effective.ts";
 import { escapeText } from "../../core/format.ts";
 import { redactMessage } from "../../core/redaction.ts";
-import type { Log } from "../../core/runtime_interface.ts";
+import type { Log, LogFields } from "../../core/runtime_interface.ts";
 import { createLog } from "../../runtime/logger.ts";
 import { STDERR, STDOUT, writeStdio } from "../../runtime/stdio.ts";
+import { toLabel } from "../../state/site_file.ts";
 import { ProgressBar } from "./progress_bar.ts";
 
 const CLEAR_SCREEN = "\x1b[2J\x1b[H";
@@ -61,6 +62,10 @@ export function clearScreen(): void {
   if (process.stdout.isTTY) writeStdio(STDOUT, CLEAR_SCREEN);
 }
 
+function toTextFields(fields: LogFields): LogFields {
+  return typeof fields.database === "string" ? { ...fields, database: toLabel(fields.database) } : fields;
+}
+
 export function createCommandLog({ config: { logFormat: format, logLevel: level } }: EffectiveConfig): Log {
   const isTerminal = process.stderr.isTTY === true;
   const bar = new ProgressBar({
@@ -71,7 +76,7 @@ export function createCommandLog({ config: { logFormat: format, logLevel: level 
     bar.clear();
     writeStdio(STDERR, line);
   };
-  const log = createLog({ format, level, colors: isTerminal && !process.env.NO_COLOR, write });
+  const log = createLog({ format, level, colors: isTerminal && !process.env.NO_COLOR, toTextFields, write });
   const hasBar = isTerminal && process.env.TERM !== "dumb" && format === "text" && ["debug", "info"].includes(level);
   return hasBar ? { ...log, progress: (report) => bar.show(report) } : log;
 }

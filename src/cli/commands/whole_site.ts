@@ -1,7 +1,7 @@
 /** Runs a command for each database of a site, and combines the reports. */
 import { basename } from "node:path";
 import { EXIT, MarmotError } from "../../core/errors.ts";
-import { selectStarted, type SiteDatabase, toKind } from "../../state/site_file.ts";
+import { selectStarted, type SiteDatabase, toLabel } from "../../state/site_file.ts";
 import { type CommandContext, withDatabasePath } from "./context.ts";
 import type { Report } from "./output.ts";
 
@@ -29,11 +29,6 @@ export async function collectReports<R extends Report>(
     if (!isConcurrent) await reports[0];
   }
   return await Promise.all(reports);
-}
-
-/** Returns the name by which an operator knows a part of the site. JSON keeps the stored name. */
-export function toLabel(name: string): string {
-  return toKind(name) === "files" ? "uploads" : name;
 }
 
 function listDatabases({ dbPath, site }: CommandContext, skipsOwnDatabases: boolean): SiteDatabase[] {
