@@ -1,7 +1,8 @@
 /** Runs the commands of the backup and recovery pages against a real node and store. */
 import assert from "node:assert/strict";
-import { readdirSync } from "node:fs";
+import { readdirSync, statSync } from "node:fs";
 import { test } from "node:test";
+import { formatBytes } from "../../src/core/format.ts";
 import { blocksOf, readSection } from "../harness/project/documents.ts";
 import { natsServerFlags } from "../harness/servers/nats.ts";
 import { runProgram, startProgram } from "../harness/runner/process.ts";
@@ -50,7 +51,8 @@ test("the backup guide's commands create and test a backup, then restore a file,
   const time = new Date().toISOString();
   await sql("DELETE FROM notes");
   await run(verify);
-  await run(newest);
+  const size = /: ([\d.]+ KB)\.$/m.exec(await run(newest))?.[1];
+  assert.equal(size, formatBytes(statSync(folder.file("restored/app.db")).size));
   assert.match(await run(older.replace(TIME, time)), /^any time from/);
   const notes = (file: string) => run(`sqlite3 -cmd ".timeout 9000" ${file} "SELECT id, body FROM notes"`);
   assert.deepEqual([await notes("restored/app.db"), await notes("before/app.db")], ["", "1|a\n2|b\n"]);

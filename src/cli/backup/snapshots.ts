@@ -7,7 +7,12 @@ import { describeUnarchived, formatIncomplete } from "../../parts/backup/restore
 import { listStoredAuxiliaries, openAuxiliaryStore } from "../../parts/backup/stores/auxiliary_store.ts";
 import { EXIT } from "../../core/errors.ts";
 import { formatBytes, SHORT_ID_LENGTH } from "../../core/format.ts";
-import { previewRestore, type RestoreOptions, stageRestore } from "../../parts/backup/restore/restore.ts";
+import {
+  measureStaged,
+  previewRestore,
+  type RestoreOptions,
+  stageRestore,
+} from "../../parts/backup/restore/restore.ts";
 import { replayArchive } from "../../parts/backup/restore/replay.ts";
 import type { Store } from "../../core/store_interface.ts";
 import { connectServer } from "../../app/broker_provider.ts";
@@ -111,8 +116,9 @@ export async function stageDatabase(
   const verb = dryRun ? "Would restore" : "Restored";
   const isComplete = incomplete.length === 0 && cutOff === undefined;
   const extent = isComplete ? "as it was at" : "INCOMPLETELY, up to";
+  const size = dryRun ? `its snapshot has ${formatBytes(snapshot.bytes)}` : formatBytes(measureStaged(path));
   const lines = [
-    `${verb} ${to} ${extent} ${time} (${snapshot.id}): ${formatSnapshotSizes(snapshot)}.`,
+    `${verb} ${to} ${extent} ${time} (${snapshot.id}): ${size}.`,
     ...describeOmissions({ ...snapshot, behind: [] }),
     ...describeUnarchived(snapshot),
   ];

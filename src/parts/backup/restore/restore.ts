@@ -109,6 +109,11 @@ export async function stageRestore(options: RestoreOptions): Promise<RestoreResu
   });
 }
 
+/** Returns the size of the database that `stageRestore` has left for this destination. */
+export function measureStaged(destination: string): number {
+  return statSync(restoreTempPath(resolveDestination(destination))).size;
+}
+
 /**
  * Replaces the database with the staged one, and sets its data directory aside.
  * @param stagedFolder becomes the new data directory
