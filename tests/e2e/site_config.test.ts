@@ -35,6 +35,28 @@ test("serve takes its databases, its command and exclusive mode from the file", 
   assert.match(stderr, /starting the application on this node/);
 });
 
+test("doctor expects a site, but not a sidecar, to replicate a search index", async () => {
+  await using folder = await tempFolder();
+  const db = new DatabaseSync(folder.file("app.db"));
+  db.exec("CREATE TABLE t(id TEXT PRIMARY KEY); CREATE VIRTUAL TABLE search USING fts5(body)");
+  db.close();
+  const examine = async (settings: string) => {
+    writeFileSync(folder.file("site.toml"), `db_path = "app.db"\n${settings}`);
+    const { code, stdout, stderr } = await runProgram([
+      ...marmotCommand(),
+      "doctor",
+      "--config",
+      folder.file("site.toml"),
+    ]);
+    assert.equal(code, 0, stderr);
+    return stdout;
+  };
+  const site = 'proxy = "127.0.0.1:8080"\nproxy_target = "http://127.0.0.1:3000"\n';
+  assert.doesNotMatch(await examine(site), /- search\b|journal/);
+  assert.match(await examine(`${site}virtual_tables = false`), /- search\b/);
+  assert.match(await examine(""), /- search\b/);
+});
+
 test("a command line in one string is rejected", () => {
   assert.throws(() => load('command = "node server.js"'), /line 1.*a program and its arguments/);
 });

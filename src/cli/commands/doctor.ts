@@ -1,5 +1,6 @@
 /** `marmot doctor`: reports what can lose data in a database or cluster, and applies the safe remedies. */
 import { type ListedNode, listServers } from "../../cluster/node_directory.ts";
+import { withServeDefaults } from "../../config/serve_defaults.ts";
 import { EXIT, MarmotError } from "../../core/errors.ts";
 import { formatCount, joinLines } from "../../core/format.ts";
 import { examine } from "../../doctor/examine.ts";
@@ -53,7 +54,9 @@ export async function doctor(context: CommandContext, { fix }: DoctorRequest): P
 }
 
 async function examineDatabase(context: CommandContext, fix: boolean): Promise<DatabaseReport> {
-  const { dbPath, effective: { config } } = context;
+  const { dbPath, effective } = context;
+  // A site is checked before its first start, when it has not yet recorded the defaults of `marmot serve`.
+  const { config } = effective.config.proxy === undefined ? effective : withServeDefaults(effective);
   const converted = fix ? await enableAutoincrementEverywhere(dbPath, config) : [];
   const removesTriggers = fix && hasIdleLeaseTriggers(await readStatus(dbPath));
   if (removesTriggers) await removeLeaseTriggers(dbPath, { clock: context.runtime.clock, signal: context.signal });
