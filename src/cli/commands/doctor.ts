@@ -41,7 +41,7 @@ export async function doctor(context: CommandContext, { fix }: DoctorRequest): P
   const parts = reports.filter((report) => !("examined" in report)).map(({ text }) => `ERROR: ${text}`);
   if (databases.length > 0) {
     const isSite = reports.length > 1;
-    const subject = isSite ? databases.map(({ label }) => label).join(", ") : context.dbPath;
+    const subject = isSite ? new Intl.ListFormat("en").format(databases.map(({ label }) => label)) : context.dbPath;
     const isLeased = context.effective.config.proxy !== undefined ||
       databases.some(({ db }) => readProxyReport(findDatabase(db, false)) !== undefined);
     if (fix) parts.push(describeConversion(succeeded.flatMap(({ converted }) => converted)));
