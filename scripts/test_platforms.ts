@@ -4,25 +4,21 @@
  *
  *     deno task test:platforms [--step NAME]... [WORD...]
  *
- * It tests the bundle on this version of Deno, and Bun's executables in dist/. Build those first, for this machine and
- * with `--target windows-x64` and `--target linux-arm64`.
+ * It tests the executables in dist/. Build Bun's first, for this machine and with `--target windows-x64`, and those of
+ * both runtimes with `--target linux-arm64`. Under Wine, this version of Deno runs the uncompiled bundle instead.
  */
 import { execFileSync } from "node:child_process";
-import { copyFileSync, mkdirSync, readFileSync, writeFileSync } from "node:fs";
+import { copyFileSync, writeFileSync } from "node:fs";
 import { basename, join } from "node:path";
 import process from "node:process";
 import { parseArgs } from "node:util";
-import { zstdCompressSync } from "node:zlib";
-import { NATS_SERVER_VERSION } from "../src/broker/server/find_binary.ts";
 import { type PageSize, prepareDeno, runOnArm64, runWithWine } from "../tests/harness/platforms/guests.ts";
 import type { Platform } from "../tests/harness/platforms/machine.ts";
 import { runTour, type TourPlan } from "../tests/harness/platforms/tour.ts";
 import { WITHOUT_PROC } from "../tests/harness/runner/process.ts";
 import { PROJECT } from "../tests/harness/runner/runtime.ts";
 import { tempFolder } from "../tests/harness/runner/tmp.ts";
-import { bundleInChunks } from "./build/bundle.ts";
-import { V8_HEAP_FLAGS } from "./build/compile.ts";
-import { describeArtifact } from "./build/manifest.ts";
+import { loadAssets, stage, V8_HEAP_FLAGS } from "./build/compile.ts";
 import { findTarget, type RuntimeName } from "./build/targets.ts";
 import { pinnedNatsServer } from "./nats_server.ts";
 
@@ -45,13 +41,8 @@ function addFile(kit: string, path: string): string {
 
 /** Adds the bundle and its nats-server to the kit, as a build does before it compiles them. */
 async function addBundle(kit: string, target: string): Promise<void> {
-  const folder = join(kit, "bundle");
-  mkdirSync(folder);
-  await bundleInChunks(folder);
   const natsServer = await pinnedNatsServer(findTarget(target), console.log);
-  const { sha256 } = await describeArtifact(natsServer);
-  writeFileSync(join(folder, "nats-server.zst"), zstdCompressSync(readFileSync(natsServer)));
-  writeFileSync(join(folder, "nats-server.json"), JSON.stringify({ version: NATS_SERVER_VERSION, sha256 }));
+  await stage("deno", await loadAssets(natsServer), join(kit, "bundle"));
 }
 
 /** Adds Marmot for a target to the kit, which must get the target's Deno too. */
@@ -59,13 +50,15 @@ async function addPlatform(kit: string, target: string, runtime: RuntimeName): P
   const isWindows = target === "windows-x64";
   const [root, extension] = isWindows ? ["Z:\\kit\\", ".exe"] : ["/kit/", ""];
   const deno = [`${root}deno${extension}`, ...DENO_RUN];
-  if (runtime === "deno") await addBundle(kit, target);
-  const executable = `dist/marmot-bun${target === "linux-x64" ? "" : `-${target}`}${extension}`;
+  // scripts/denort.ts has no runtime for Windows.
+  const isBundle = isWindows && runtime === "deno";
+  if (isBundle) await addBundle(kit, target);
+  const name = ["marmot", ...runtime === "bun" ? ["bun"] : [], ...target === "linux-x64" ? [] : [target]].join("-");
   return {
     launcher: isWindows ? WINE : [],
-    marmot: runtime === "deno"
+    marmot: isBundle
       ? [...deno, V8_HEAP_FLAGS, `${root}bundle/cli.js`]
-      : [`${root}${addFile(kit, executable)}`],
+      : [`${root}${addFile(kit, `dist/${name}${extension}`)}`],
     application: [...deno, `${root}${addFile(kit, `${HARNESS}/application.ts`)}`],
     ...(isWindows ? { scanner: [...deno, `${root}${addFile(kit, `${HARNESS}/scanner.ts`)}`] } : {}),
   };
