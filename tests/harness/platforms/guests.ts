@@ -46,14 +46,16 @@ function runVisibly(script: string): boolean {
 export async function runWithWine(kit: string, script: string): Promise<boolean> {
   const system = await prepareDebian("wine", "--variant=apt --include=wine,wine64");
   await using scratch = await tempFolder();
-  // Wine's own processes start first, so that they hold no pipe of a later program.
-  writeFileSync(scratch.file("start"), `mkdir -p ~/.wine; wineserver -p; wineboot -i > /dev/null 2>&1; ${script}`);
+  const boot = "wineboot -i > /dev/null 2>&1";
+  // The first boot creates the registry, which has PATH and is saved only if Wine's server lives long enough or exits.
+  // The second starts Wine's own processes, so that they hold no pipe of a later program.
+  writeFileSync(scratch.file("start"), `${boot}; wineserver -w; wineserver -p; ${boot}; ${script}`);
   return runVisibly(`${ISOLATE} bash -ec '
     ip link set lo up
     cd "$0"; mkdir -p kit
     mount -t proc proc proc; mount --rbind /dev dev; mount --bind -o ro "$1" kit; mount --bind "$2" tmp
     exec chroot . env -i HOME=/root PATH=/usr/bin LANG=C.UTF-8 XDG_RUNTIME_DIR=/tmp WINEDEBUG=-all NO_COLOR=1 \\
-      WINEPATH=C:/windows/system32 DENO_NO_UPDATE_CHECK=1 sh -e /tmp/start' '${system}' '${kit}' '${scratch.path}'`);
+      DENO_NO_UPDATE_CHECK=1 sh -e /tmp/start' '${system}' '${kit}' '${scratch.path}'`);
 }
 
 /** Runs a script in a machine with two cores, whose files are in memory. */

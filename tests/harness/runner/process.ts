@@ -25,10 +25,10 @@ const TEST_ONLY_ENV = {
   MARMOT_NATS_SERVER: undefined,
 };
 
-/** The words that run a command in a mount namespace without /proc. */
+/** The words that run a command in a mount namespace whose /proc has only the link that Deno needs to start. */
 export const WITHOUT_PROC: readonly string[] = [
   ...["unshare", "--mount", "--map-root-user"],
-  ...["sh", "-c", 'mount -t tmpfs none /proc && exec "$@"', "sh"],
+  ...["sh", "-c", 'mount -t tmpfs none /proc && mkdir /proc/self && ln -s "$1" /proc/self/exe && exec "$@"', "sh"],
 ];
 
 export interface ProgramOptions {
