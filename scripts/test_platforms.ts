@@ -7,8 +7,9 @@
  * It tests the executables in dist/. Build Bun's first, for this machine and with `--target windows-x64`, and those of
  * both runtimes with `--target linux-arm64`. Under Wine, this version of Deno runs the uncompiled bundle instead.
  */
+import assert from "node:assert/strict";
 import { execFileSync } from "node:child_process";
-import { copyFileSync, writeFileSync } from "node:fs";
+import { copyFileSync, globSync, readFileSync, writeFileSync } from "node:fs";
 import { basename, join } from "node:path";
 import process from "node:process";
 import { parseArgs } from "node:util";
@@ -87,12 +88,21 @@ async function tourOnArm64(kit: string, runtime: RuntimeName, pages: PageSize): 
   return await runOnArm64(kit, TOUR_COMMAND, pages);
 }
 
+/** Makes a bundle look for a C library that does not exist. With `--deny-ffi`, Deno would also refuse snapshots. */
+function hideCLibrary(bundle: string): void {
+  const name = '"libc.so.6"';
+  const chunks = globSync(join(bundle, "*.js")).filter((path) => readFileSync(path, "utf8").includes(name));
+  assert.ok(chunks.length > 0, `The bundle no longer loads ${name}.`);
+  for (const path of chunks) writeFileSync(path, readFileSync(path, "utf8").replaceAll(name, '"missing.so"'));
+}
+
 /** Takes away what macOS lacks: /proc, and the system calls that Marmot makes through the C library. */
 async function tourWithoutProc(kit: string): Promise<boolean> {
   await addBundle(kit, "linux-x64");
+  hideCLibrary(join(kit, "bundle"));
   const node: Platform = {
     launcher: WITHOUT_PROC,
-    marmot: [process.execPath, ...DENO_RUN, "--deny-ffi", join(kit, "bundle", "cli.js")],
+    marmot: [process.execPath, ...DENO_RUN, join(kit, "bundle", "cli.js")],
     application: [process.execPath, ...DENO_RUN, join(PROJECT, HARNESS, "application.ts")],
   };
   return await runTour({ server: node, node, role: "member", isEmulated: false, steps });
