@@ -35,6 +35,8 @@ export async function runTour({ role, isEmulated, steps = Object.keys(STEPS), ..
     if (!steps.includes(name) || step.appliesTo?.(tour) === false) continue;
     // After a failure, the cluster's state is unknown.
     if (!step.isAlone && failed.some(({ isAlone }) => !isAlone)) continue;
+    // The cluster's steps come first. Even its idle nodes would slow down an emulated machine.
+    if (step.isAlone) await Promise.all([server, node].map((machine) => machine[Symbol.asyncDispose]()));
     const known = machines.length;
     try {
       await step.run(tour);
