@@ -1,5 +1,6 @@
 /** Gives a node that a signal has stopped time to publish its pending changes, because its disk may not be used again. */
 import process from "node:process";
+import { setTimeout } from "node:timers";
 import { PUBLISH_STOP_TIMEOUT_MS } from "../../core/defaults.ts";
 import { DUPLICATE_SIGNAL_WINDOW_MS, STOP_SIGNALS } from "../commands/context.ts";
 
