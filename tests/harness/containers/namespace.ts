@@ -76,9 +76,13 @@ export class Namespace implements Nodes, AsyncDisposable {
       "--patch",
       JSON.stringify({ spec: { replicas, ordinals: { start } } }),
     );
-    const expected = listPods(start + replicas).slice(start);
-    await eventually(async () =>
-      assert.deepEqual((await this.#readPods()).map(({ metadata }) => metadata.name), expected)
+    await this.waitForPods(listPods(start + replicas).slice(start));
+  }
+
+  /** Waits until exactly these pods exist. */
+  waitForPods(pods: readonly string[]): Promise<void> {
+    return eventually(async () =>
+      assert.deepEqual((await this.#readPods()).map(({ metadata }) => metadata.name), pods)
     );
   }
 

@@ -34,7 +34,9 @@ export class Release extends Namespace {
   }
 
   async uninstall(): Promise<void> {
-    await runChecked([...helmCommand(this.name), "uninstall", "app", "--wait", "--cascade", "foreground"]);
+    await runChecked([...helmCommand(this.name), "uninstall", "app"]);
+    // With --wait, Helm 4.2 sometimes fails while the pods are still stopping, long before its timeout.
+    await this.waitForPods([]);
   }
 
   /** Returns a key of the generated Secret. */
