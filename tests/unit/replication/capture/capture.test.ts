@@ -164,7 +164,7 @@ test("does not repeatedly prefetch large rows when the caller consumes one at a 
     };
     return { ...statement, all };
   };
-  const log = new ChangeLog({ ...db, prepare } as Database, KEY_ONLY_LAYOUT, "UTF-8");
+  const log = new ChangeLog({ prepare, function: db.function.bind(db) } as Database, KEY_ONLY_LAYOUT, "UTF-8");
   for (let seq = 0; seq < 40; seq++) {
     const [change] = log.read(seq, 40, 40);
     assert.equal(change?.seq, seq + 1);
