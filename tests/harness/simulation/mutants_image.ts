@@ -27,7 +27,7 @@ export const IMAGE: readonly Mutant[] = [
     "image overwrites pending rows",
     "a receiver logs the pending rows again that a patch has changed",
     "replication/migration/merge_patch",
-    "correctEntries(db, this.table, this.encoding, this.log.shape.merge);",
+    "correctEntries(db, this.table, this.encoding, this.log.shape.merge, !hasUncapturedWrites);",
     "",
   ),
   mutant(
