@@ -224,6 +224,8 @@ test("with local schemas, a late migration keeps the edits of the node that migr
 test("a migration can move an index to another module and rename a table", async () => {
   await using cluster = await memoryCluster();
   const members = await startPair(cluster, `${SEARCH.replace("fts5", "fts4")} CREATE TABLE t(id TEXT PRIMARY KEY)`);
+  // A node that migrates before it has the cluster's first schema needs a resync, which this cluster cannot perform.
+  await waitForValue(members, "SELECT count(*) FROM __marmot__node WHERE name = 'schema_agreed'", 1);
   for (const { app } of members) app.exec(`${recreate("title")}; ALTER TABLE t RENAME TO u`);
   members[0].app.exec("INSERT INTO search VALUES ('moved')");
   await waitForValue(members, TITLES, "1 printers, 2 scanners, 3 moved");
