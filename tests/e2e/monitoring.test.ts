@@ -230,7 +230,7 @@ test("marmot diagnose writes a report without rows or secrets", async (cluster) 
   await converged({ nodes: [a] });
   assert.match(
     await runShellExample("Check node health", cluster),
-    /\nposition {3}[0-9a-f]{8}-\d+\n[^]* is replicating\.\n$/,
+    /\nposition {3}[0-9a-f]{8}-\d+ \(for marmot wait on another node\)\n[^]* is replicating\.\n$/,
   );
   assert.match(await runShellExample("Report a bug", cluster), /^Wrote \S+\/marmot-diagnosis\.json\. /);
   const file = folder.file("report.json");
