@@ -20,7 +20,9 @@ async function main(): Promise<number> {
   for (const warning of warnings) printError(warning);
   rememberWorkingDirectory();
   if (process.pid === 1) (await import("./src/runtime/orphan_reaper.ts")).startOrphanReaper();
-  const result = await run(request, flags);
+  const result = await run(request, flags).catch(async (error) => {
+    throw await (await import("./src/cli/commands/context.ts")).completeCommandError(error, flags);
+  });
   if (!(Symbol.asyncIterator in result)) {
     printReport(result, json);
     return result.exitCode ?? EXIT.ok;

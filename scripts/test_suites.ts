@@ -19,6 +19,7 @@ const FAST: Names = [
   "project/json_reference",
   "project/library_options",
   "project/reference_docs",
+  "project/suggested_commands",
   "project/test_results",
   "project/test_suites",
 ];

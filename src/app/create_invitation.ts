@@ -166,8 +166,8 @@ function requireGateway(
   }
   if (isClient && plan?.ready !== true) {
     throw new MarmotError(
-      "Cannot create an invitation: this node does not run a broker. Run `marmot invite` on a node that does. With " +
-        "an external NATS server, use `marmot join-command` instead.",
+      "Cannot create an invitation: this node does not run a broker. Run `marmot invite DATABASE` on a node that " +
+        "does. With an external NATS server, use `marmot join-command` instead.",
       EXIT.usage,
     );
   }

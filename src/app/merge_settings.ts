@@ -1,6 +1,7 @@
 /** Reads and sets how concurrent updates are merged, for the cluster and for each table. */
 import type { Database } from "../core/database_interface.ts";
 import { EXIT, MarmotError } from "../core/errors.ts";
+import { formatCommand, quoteShellWord } from "../core/format.ts";
 import { readForeignKeys } from "../sqlite/catalog/foreign_keys.ts";
 import { hasInternalTables } from "../sqlite/catalog/internal_tables.ts";
 import { readSchema, type Table } from "../sqlite/catalog/introspect.ts";
@@ -124,7 +125,8 @@ function describeForeignKey(db: Database, { name }: Table, column: string): stri
   const key = readForeignKeys(db).find(({ from, columns }) => from === fold(name) && columns.includes(fold(column)));
   if (key === undefined) return undefined;
   return `${name}.${column} is a foreign key to ${key.to}. If two nodes change it at once, the sum refers to ` +
-    "another row, or to none. To undo this, run `marmot merge` on the table with `--reset`.";
+    "another row, or to none. To undo this, run " +
+    `\`${formatCommand("merge", db.path)} ${quoteShellWord(name)} --reset\`.`;
 }
 
 function changePolicy(

@@ -13,6 +13,7 @@ import type { Runtime } from "../core/runtime_interface.ts";
 import type { Store } from "../core/store_interface.ts";
 import { runTask } from "../core/task_runner.ts";
 import { alignDelay } from "../core/ticks.ts";
+import { formatCommandOn } from "../core/suggested_commands.ts";
 import { raceStaggered } from "../runtime/staggered_connect.ts";
 import type { Obstacle } from "../replication/lease/obstacle.ts";
 import { lasting, temporary } from "../replication/lease/obstacles.ts";
@@ -47,8 +48,9 @@ export function requireNoSuccessor(dbPath: string): void {
 function takenOverError(successor: string): MarmotError {
   return new MarmotError(
     `Cannot run this node: ${successor} took over the cluster. This node's files are unchanged, and may have writes ` +
-      "that the cluster lacks. To rejoin, run `marmot invite` there, and add --join with that invitation to this " +
-      "node's usual command. It then keeps a copy of its databases (see docs/operate/two-machines.md).",
+      `that the cluster lacks. To rejoin, run \`${formatCommandOn("invite", successor)}\` there, and add --join with ` +
+      "that invitation to this node's usual command. It then keeps a copy of its databases " +
+      "(see docs/operate/two-machines.md).",
     EXIT.refused,
   );
 }

@@ -6,7 +6,7 @@ import type { Problems } from "../core/problems.ts";
 import { runTask, type TaskContext } from "../core/task_runner.ts";
 import { timeUntilTick } from "../core/ticks.ts";
 import { type Redundancy, writeRedundancy } from "../state/redundancy_file.ts";
-import { splitNodeName } from "./node_names.ts";
+import { splitNodeName } from "../core/node_names.ts";
 import type { NodeReport } from "./node_report.ts";
 import { NODES_KEY } from "./status_poll.ts";
 

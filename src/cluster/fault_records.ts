@@ -72,7 +72,7 @@ function parseRecords(nodeId: string, text = "[]"): readonly RecordedFault[] {
     code: "degraded",
     severity: "error",
     cause: `the registry entry ${KEY_PREFIX}${nodeId}, which records this node's faults, is unreadable`,
-    remedy: "Run `marmot status` on that node.",
+    remedy: "Run `marmot status DATABASE` on that node.",
   }];
 }
 

@@ -62,7 +62,7 @@ export class InitialIds {
   async warnIfOptionDiffers(registry: Registry): Promise<void> {
     const { ids } = this.options;
     if (ids === undefined || ids === await readIdMode(registry)) return;
-    const change = ids === "manual" ? "marmot ids --manual" : "marmot doctor --fix";
+    const change = ids === "manual" ? "`marmot ids --manual`" : "`marmot doctor --fix`";
     this.log.warn(`ignoring --ids ${ids}; the cluster uses the other mode`, { change });
   }
 }

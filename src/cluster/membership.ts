@@ -66,7 +66,7 @@ const READ_BATCH_BYTES = 64 * 1024;
 /** Maximum number of differing tables to list in an error. */
 const MAX_LISTED_TABLES = 5;
 
-const CLONE_ADVICE = "Create this node's database from a member's with `marmot clone`";
+const CLONE_ADVICE = "Create this node's database from a member's with `marmot clone DATABASE COPY`";
 const CLEANUP_ADVICE = "To remove Marmot's tables and triggers from this database, run `marmot cleanup --force`.";
 const SEPARATE_CLUSTER_ADVICE = "use a different --stream-prefix and --subject-prefix to start a separate cluster";
 
@@ -472,7 +472,7 @@ export class Membership {
     if (schema === undefined || schema === agreed) return;
     this.runtime.log.warn(`ignoring --schema ${schema}; the cluster uses a different schema mode`, {
       schema: agreed,
-      change: `marmot schema ${schema}`,
+      change: `\`marmot schema ${schema}\``,
     });
   }
 
@@ -481,7 +481,7 @@ export class Membership {
     if (merge === mode) return;
     this.runtime.log.warn(`ignoring --merge ${merge}; the cluster uses a different merge mode`, {
       merge: mode,
-      change: `marmot merge --by ${merge}`,
+      change: `\`marmot merge --by ${merge}\``,
     });
   }
 

@@ -64,8 +64,8 @@ export async function monitorOutdatedNodes(
       `A version before ${PREVIOUS_RELEASE} last ran on ${
         describeNodes(others)
       }, and must not run again. Upgrade and ` +
-        "start Marmot there, or use `marmot forget`. Until then, further kinds of tables do not start to replicate, and " +
-        `old history may be kept. ${SEE_MANUAL}`,
+        "start Marmot there, or use `marmot forget NODE`. Until then, further kinds of tables do not start to " +
+        `replicate, and old history may be kept. ${SEE_MANUAL}`,
     );
   };
   const wakeOn = [NODES_KEY.writes(registry)];

@@ -7,6 +7,7 @@ import type { MovedRow } from "../sqlite/image/move_ids.ts";
 import { NODES_KEY } from "./status_poll.ts";
 import type { VersionVector } from "./version_vector.ts";
 import { isRestrictedId, may, selectTrusted } from "../core/roles.ts";
+import { formatCommandOn } from "../core/suggested_commands.ts";
 
 const POLL_INTERVAL_MS = 1_000;
 /** A device may not be notified that the other node has been forgotten. */
@@ -69,9 +70,8 @@ export async function monitorSplits(registry: Registry, context: SplitContext): 
     // A reader or a device could fail every node's check at will. Its own report shows that it has stopped.
     const members = nodes.length === 0 ? [] : selectTrusted(await NODES_KEY.get(registry));
     const names = members.filter((node) => node.id !== id && nodes.includes(node.id)).map(({ name }) => name);
-    const remedy = "Run `marmot status` there, or `marmot forget` a node that is gone";
     if (names.length === 0) split.clear();
-    else split.raise(`it has lost changes that only ${names.join(", ")} has. ${remedy}`, {}, "cluster_split");
+    else split.raise(describeSplit(names), {}, "cluster_split");
     if (!nodes.includes(id)) return names.length > 0 ? RECHECK_INTERVAL_MS : undefined;
     if (!await context.hasRejoined()) return POLL_INTERVAL_MS;
     await SPLITS_KEY.update(registry, (all) => ({
@@ -81,4 +81,10 @@ export async function monitorSplits(registry: Registry, context: SplitContext): 
   };
   const wakeOn = [SPLITS_KEY.writes(registry), NODES_KEY.writes(registry)];
   await runTask({ name: "check for a split cluster", wakeOn, run }, context);
+}
+
+function describeSplit(names: readonly string[]): string {
+  const status = names.length === 1 ? formatCommandOn("status", names[0]!) : "marmot status DATABASE";
+  return `it has lost changes that only ${names.join(", ")} has. Run \`${status}\` there, or ` +
+    "`marmot forget NODE` here for a node that is gone";
 }

@@ -28,7 +28,8 @@ export const EVENTS = {
     name: "the database differed from the cluster's and was replaced",
     level: "warn",
     message: "the database file did not have the cluster's rows; kept a copy and replaced it with another node's. " +
-      "To import a file, use `marmot import`, or `marmot lock --maintenance` for a command that replaces it",
+      "To import a file, use `marmot import FILE`, or `marmot lock --maintenance -- COMMAND` for a command that " +
+      "replaces it",
   },
   databaseRolledBack: {
     code: "database_rolled_back",
@@ -247,7 +248,7 @@ export const EVENTS = {
     name: "an insert ran past its ID block",
     level: "warn",
     message: "an insert ran past this node's ID block, so its rows can collide with those that other nodes insert at " +
-      "the same time; enlarge the blocks with `marmot ids --block`",
+      "the same time; enlarge the blocks with `marmot ids --block SIZE`",
   },
   backlogSplit: {
     code: "backlog_split",
@@ -266,7 +267,7 @@ export const EVENTS = {
     name: "rows of a device were set aside",
     level: "warn",
     message: "a device has published rows that do not fit this node's tables, and they were not applied. " +
-      "`marmot conflicts` on a full member lists them as skipped",
+      "`marmot conflicts DATABASE` on a full member lists them as skipped",
   },
   changesSkipped: {
     code: "changes_skipped",

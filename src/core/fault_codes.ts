@@ -117,12 +117,12 @@ export const FAULT_ERRORS = {
   open_database: {
     title: () => "A SQLite database in --files cannot be replicated",
     consequence: "Requests that change it get status 504. A node whose copy is outdated serves no writes.",
-    remedy: () =>
+    remedy: (command) =>
       "If this node's copy is outdated, restart its application. Then list the file as a database in the command of " +
       'the node that has changed it last, as in "Add a database" in docs/site/data.md. Stop each other node, move its ' +
       "copy aside, and list the file there too. Move a local cache out of --files. If this node's copy " +
       "was never stored, stop its application and move the file and its WAL out of --files. Marmot then writes the " +
-      "cluster's version. To keep this node's instead, restore it from that copy under `marmot lock`.",
+      `cluster's version. To keep this node's instead, restore it from that copy with: ${command("lock")} -- COMMAND`,
   },
   backup_failing: {
     title: () => "The backup is failing",

@@ -14,7 +14,7 @@ export interface Random {
 
 export type LogFields = Record<string, string | number | boolean | bigint | undefined>;
 
-/** A structured log. Messages are constant, and values go in fields. Marmot never passes it secrets. */
+/** A structured log. A node's messages are constant, and values go in fields. Marmot never passes it secrets. */
 export interface Log {
   debug(message: string, fields?: LogFields): void;
   info(message: string, fields?: LogFields): void;

@@ -138,7 +138,8 @@ const LEGACY_HISTORY_PATTERNS = ["yoyo*", "_yoyo*"];
 const LEGACY_LOCAL_PATTERNS = [...TEMPORARY_COPY_PATTERNS, "_litestream_*"];
 
 export const LEGACY_NAME_REASON =
-  "version 0.7 excludes this name; the table will replicate once every node is upgraded or removed with `marmot forget`";
+  "version 0.7 excludes this name; the table will replicate once every node is upgraded or removed with " +
+  "`marmot forget NODE`";
 
 /**
  * Marmot's own table in the database of --files, which reports omit. It is excluded instead of internal, because apply

@@ -2,6 +2,7 @@
 import { formatCommand, formatCount } from "../core/format.ts";
 import { type Advice, FAULT_ERRORS, FAULT_WARNINGS } from "../core/fault_codes.ts";
 import { sum } from "../core/numbers.ts";
+import { completeCommands } from "../core/suggested_commands.ts";
 import type { OrphanedRows } from "../state/verify_report.ts";
 
 export type Severity = "error" | "warning";
@@ -159,7 +160,7 @@ const WARNINGS = {
     title: (count) => `Job queues or locks in ${tables(count)}`,
     consequence: "Two nodes can claim the same job or take the same lock, so work can run twice.",
     remedy: () =>
-      "Run workers and schedulers on one node at a time with `marmot lock --name NAME`, adding --with-lease for a " +
+      "Run workers and schedulers on one node at a time with `marmot lock --name NAME -- COMMAND`, adding --with-lease for a " +
       "site, or give each node its own queue with --exclude TABLE.",
   },
   proxy_settings: {
@@ -182,7 +183,7 @@ const WARNINGS = {
     title: () => "The database is also written without the write lease",
     consequence: "Background threads, jobs and read requests that write can still conflict with other nodes.",
     remedy: () =>
-      "Run cron jobs and migrations with `marmot lock`, and workers with `marmot lock --name NAME --with-lease`.",
+      "Run cron jobs and migrations with `marmot lock -- COMMAND`. For a worker, add --name NAME --with-lease.",
   },
   application_functions: {
     title: (count) => `Triggers or indexes need the application in ${tables(count)}`,
@@ -305,8 +306,10 @@ export function buildFindings(observations: Observations, dbPath: string, contex
     const severity = kind in ERRORS ? "error" : "warning";
     const { consequence, fixable = false } = advice;
     const count = sum(items.map(({ rows = 1 }) => rows));
-    const remedy = remedies?.[kind] ?? advice.remedy((name) => formatCommand(name, dbPath), takeTurns);
-    const listed = items.filter(({ table, detail }) => (table ?? detail) !== undefined);
+    const written = remedies?.[kind] ?? advice.remedy((name) => formatCommand(name, dbPath), takeTurns);
+    const remedy = completeCommands(written, { dbPath });
+    const listed = items.filter(({ table, detail }) => (table ?? detail) !== undefined)
+      .map((item) => item.detail === undefined ? item : { ...item, detail: completeCommands(item.detail, { dbPath }) });
     return [{ kind, severity, title: advice.title(count), count, consequence, remedy, fixable, items: listed }];
   });
   const errors = findings.filter(({ severity }) => severity === "error").length;

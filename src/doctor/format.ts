@@ -1,5 +1,6 @@
 /** Formats findings as the report of `marmot doctor` and as the summaries of other commands. */
 import { formatCommand, formatCount, joinLines } from "../core/format.ts";
+import { completeCommands } from "../core/suggested_commands.ts";
 import type { ExaminedStatus } from "./examine.ts";
 import { type Finding, type FindingItem, type Findings, splitRemedy } from "./findings.ts";
 
@@ -9,12 +10,12 @@ const LABEL_WIDTH = 8;
 /** Longer lists are cut, so that the report stays short. */
 const MAX_NAMES = 12;
 const MAX_DETAILS = 5;
-/** Matches where a line may break. A rule such as --proxy-write "GET /*" stays whole, so that it can be pasted. */
-const SPACE_OUTSIDE_RULE = /(?<!--proxy-write(?: "[^" ]+)?) /;
+/** Matches where a line may break. A command in backticks or a rule such as --proxy-write "GET /*" stays whole. */
+const BREAKABLE_SPACE = /(?<!--proxy-write(?: "[^" ]+)?|`marmot(?: [^`]*)?) /;
 const NOT_CHECKED = `Not checked: what the application does. Writing on several nodes is unsafe if it chooses IDs or
-unique names itself, computes values from earlier ones, or caches rows in memory. Test it with
-concurrent writes, then run \`marmot conflicts\` and \`marmot verify\`. For a web site, \`marmot serve\`
-with --proxy lets only one node write at a time; see \`marmot serve --help\`.`;
+unique names itself, computes values from earlier ones, or caches rows in memory. For a web site,
+\`marmot serve\` with --proxy lets only one node write at a time; see \`marmot serve --help\`.
+Otherwise, test it with concurrent writes, then run \`marmot conflicts\` and \`marmot verify\`.`;
 
 /** @param isLeased whether the application writes under the write lease */
 export function formatFindings(report: Findings, dbPath: string, isLeased = false): string {
@@ -23,7 +24,7 @@ export function formatFindings(report: Findings, dbPath: string, isLeased = fals
     ? `No problems found in ${dbPath}.`
     : `Found ${formatTotals(report)} in ${dbPath}.`;
   // A report without errors is easily taken as proof that the application can write on several nodes.
-  if (report.errors === 0 && !isLeased) blocks.push(NOT_CHECKED);
+  if (report.errors === 0 && !isLeased) blocks.push(completeCommands(NOT_CHECKED, { dbPath }));
   if (report.excluded?.length) {
     blocks.push(
       joinLines(["Excluded tables, whose rows exist only on this node:", ...wrap(report.excluded.join(", "), "-", 2)]),
@@ -82,7 +83,7 @@ function formatItems(items: readonly FindingItem[]): string[] {
 /** Wraps text with a label and a hanging indent. */
 function wrap(text: string, label: string, labelWidth = LABEL_WIDTH): string[] {
   const lines: string[] = [];
-  for (const word of text.split(SPACE_OUTSIDE_RULE)) {
+  for (const word of text.split(BREAKABLE_SPACE)) {
     const last = lines.at(-1);
     if (last !== undefined && last.length + 1 + word.length <= WIDTH) lines[lines.length - 1] += ` ${word}`;
     else lines.push(`${INDENT}${(last === undefined ? label : "").padEnd(labelWidth)}${word}`);

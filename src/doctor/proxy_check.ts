@@ -8,7 +8,7 @@ import type { Observations } from "./findings.ts";
 
 /** The risks of writing on two nodes at once, which do not arise while writes take turns. */
 const COVERED: Observations = { colliding_keys: [], contended_unique: [], counter_columns: [], duplicate_numbers: [] };
-const LOCK_JOBS = "Run jobs that write with `marmot lock`.";
+const LOCK_JOBS = "Run jobs that write with `marmot lock -- COMMAND`.";
 
 /**
  * Returns observations that replace those of the schema check.

@@ -13,8 +13,9 @@ const LOOPBACK_HOSTS = ["127.0.0.1", "localhost", "::1"];
 const COOKIE_PREFIX = "marmot_token_";
 const TOKEN_REQUIRED_MESSAGE =
   "missing or invalid token; send Authorization: Bearer TOKEN, or open /?token=TOKEN in a browser";
-const OWN_TOKEN_REQUIRED_MESSAGE = "missing or invalid token; open the dashboard at the address that `marmot status` " +
-  `prints, or send Authorization: Bearer TOKEN with the contents of ${HTTP_TOKEN_FILE} in the data directory`;
+const OWN_TOKEN_REQUIRED_MESSAGE = "missing or invalid token; open the dashboard at the address that " +
+  "`marmot status DATABASE` prints, " +
+  `or send Authorization: Bearer TOKEN with the contents of ${HTTP_TOKEN_FILE} in the data directory`;
 
 export function isLoopback({ host }: HostPort): boolean {
   return LOOPBACK_HOSTS.includes(host);

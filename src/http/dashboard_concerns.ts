@@ -1,7 +1,7 @@
 /** Lists what endangers a cluster's data or availability, including what is not known, with the remedy for each. */
 import { formatClearCommand, type ListedFault, REFUSAL_ADVICE } from "../cluster/fault_records.ts";
 import type { ListedNode } from "../cluster/node_directory.ts";
-import { splitNodeName } from "../cluster/node_names.ts";
+import { splitNodeName } from "../core/node_names.ts";
 import { formatCommand, formatCount, SHORT_ID_LENGTH } from "../core/format.ts";
 import { isBrokerOutage, msSince } from "../core/problems.ts";
 import type { ExaminedStatus } from "../doctor/examine.ts";

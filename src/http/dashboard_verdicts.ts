@@ -1,7 +1,7 @@
 /** Answers the dashboard's three questions. An answer is positive only if everything that it rests on is known. */
 import type { StreamReplica } from "../core/change_stream_interface.ts";
 import type { ListedNode } from "../cluster/node_directory.ts";
-import { listShortNames, splitNodeName } from "../cluster/node_names.ts";
+import { listShortNames, splitNodeName } from "../core/node_names.ts";
 import { describeState, isFaulty } from "../cluster/node_summary.ts";
 import { formatCount } from "../core/format.ts";
 import { type Facts, listConcerns, MAX_NORMAL_LAG_SECONDS } from "./dashboard_concerns.ts";

@@ -83,7 +83,7 @@ function identityConflictError(claim: LeaseClaim, current: LeaseValue): Identity
   return new IdentityConflictError(
     `Cannot run as node ${claim.nodeId}: another running process (${current.holder}) has the same identity. The ` +
       "node's database file or its whole machine was probably copied. Local writes remain in this database. Stop the " +
-      "other process, or save those writes and create a copy with its own identity: marmot clone --db-path A --to B " +
+      "other process, or save those writes and create a copy with its own identity: `marmot clone DATABASE COPY` " +
       '(see "Clone or move a server" in docs/operate/recover.md).',
   );
 }

@@ -64,7 +64,7 @@ const BLOCKED_GRACE_MS = 30_000;
 const MAX_ATTEMPTS = 5;
 const COPY_RESTART_WARNING =
   "database uses a rollback journal, so the copy restarts at every application commit; if it takes too long, pause " +
-  "the application or switch to WAL (marmot --wal)";
+  "the application or switch to WAL by starting Marmot with --wal";
 
 export interface CloneOptions {
   /** The path of the source database. */

@@ -6,7 +6,8 @@ import { resolveDatabasePaths } from "./database_paths.ts";
 
 /** A node answers a verification with this text, and the verifying node recognizes it. */
 export const DAMAGE_REASON = "its database file is damaged. Stop Marmot and the application on that node, move the " +
-  "file and its -wal file aside, and start Marmot to fetch a copy. Without another node, run `marmot restore`";
+  "file and its -wal file aside, and start Marmot to fetch a copy. Without another node, run " +
+  "`marmot restore DATABASE --to FILE`";
 
 export function damageMarkerPath(dbPath: string): string {
   return join(resolveDatabasePaths(dbPath).folder, "damaged");

@@ -6,6 +6,7 @@ import { fold } from "../sqlite/driver/quote.ts";
 import { judgeBackup, readBackupFile } from "./backup_file.ts";
 import type { NodePlace } from "./data_directory.ts";
 import { type Advice, FAULT_ADVICE, FAULT_ERRORS, type FaultCode } from "../core/fault_codes.ts";
+import { completeCommands } from "../core/suggested_commands.ts";
 import { findFullDisk } from "./full_disk.ts";
 import { readProxyReport } from "./proxy_report_file.ts";
 import { listSetAside } from "./set_aside.ts";
@@ -43,7 +44,7 @@ export function listFaults(place: NodePlace, source: FaultSource): Fault[] {
   const { problems, mayBeOffline } = source;
   const found: Detected[] = [];
   const add = (code: FaultCode, cause: string | undefined, details?: Partial<Detected>) => {
-    if (cause !== undefined) found.push({ code, cause, ...details });
+    if (cause !== undefined) found.push({ code, cause: completeCommands(cause, place), ...details });
   };
   const covered = new Set(mayBeOffline ? listOutageProblems(problems ?? []) : []);
   add("disk_full", findFullDisk(place));

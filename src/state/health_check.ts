@@ -1,6 +1,7 @@
 /** Implements `marmot status --check`, whose exit code says whether the node replicates and serves its site. */
 import { isBrokerOutage, msSince, type Problem } from "../core/problems.ts";
 import type { Clock } from "../core/runtime_interface.ts";
+import { formatCommand } from "../core/format.ts";
 import type { BlobWatch } from "../sqlite/changelog/blob_watches.ts";
 import { describeStreamedBlobs, findStreamedBlobs } from "../sqlite/install/streamed_contents.ts";
 import { describeStartup, withDatabase } from "./data_directory.ts";
@@ -74,7 +75,7 @@ export function findFailure(report: StatusReport): { readonly reason: string; re
   // A node without its broker does not replicate, even where that is normal.
   const outages = problems.filter(isBrokerOutage).map((problem) => ({ ...problem, cause: problem.reason }));
   const [first, ...others] = [...errors, ...outages].sort((a, b) => (a.since ?? "").localeCompare(b.since ?? ""));
-  const more = others.length === 0 ? "" : ` (and ${others.length} more; see marmot status)`;
+  const more = others.length === 0 ? "" : ` (and ${others.length} more; see ${formatCommand("status", report.db)})`;
   if (first !== undefined) return { reason: formatFault(first) + more, ageMs: first.since ? msSince(first.since) : 0 };
   if (!report.connected) return { reason: "broker: no connection" };
   // The oldest versions report no problems, only stops.

@@ -229,8 +229,8 @@ export function restoreDroppedTables(
   throw new MarmotError(
     `Cannot replicate ${place.dbPath}: a tool dropped Marmot's internal tables, and their backup ${path} is unusable ` +
       `(${reason}). The application's rows are intact, but Marmot cannot determine which of them were replicated. ` +
-      "Run `marmot --cleanup` so that the application can write again. To resume replication, start from a " +
-      "`marmot clone` of another node.",
+      "Run `marmot cleanup` so that the application can write again. To resume replication, start from a " +
+      "copy that `marmot clone DATABASE COPY` makes on another node.",
     EXIT.refused,
   );
 }

@@ -48,7 +48,7 @@ export function parsePosition(text: string): Position {
   const shown = text.length > 60 ? `${text.slice(0, 60)}…` : text;
   throw new MarmotError(
     `Cannot wait for ${JSON.stringify(shown)}: expected a position such as 3fa94c21-1042. ` +
-      "Get one from `marmot wait` without a position, `marmot status` or GET /position.",
+      "Get one on the node that has written, from `marmot wait DATABASE` or GET /position.",
     EXIT.usage,
   );
 }

@@ -24,7 +24,7 @@ function describeRejection(rejection: ExplainedRejection, { dbPath, folder }: Da
         "another machine.";
     case "reject: runs own broker":
       return `Cannot join with ${dbPath}: this node already runs its own cluster's broker. Start it without --join, ` +
-        "or first remove it from that cluster with `marmot --cleanup`.";
+        "or first remove it from that cluster with `marmot cleanup`.";
     case "reject: runs other broker":
       return `Cannot join with ${dbPath}: this node runs one of another cluster's brokers. Join with a different ` +
         "file, or stop this node and move the database elsewhere, which leaves that cluster with one broker fewer.";
@@ -39,8 +39,8 @@ function describeRejection(rejection: ExplainedRejection, { dbPath, folder }: Da
     case "reject: copied or moved":
       return `Cannot join with ${dbPath}: it has unpublished changes of node ${detail}. If the file is a copy, let ` +
         "that node publish them: start it first, or delete this file to download the database. If you moved the " +
-        `node, move its data directory to ${folder} too, or run \`marmot forget ${detail}\` on another node. Then ` +
-        "start again, with a new invitation if `forget` has revoked this one.";
+        `node, move its data directory to ${folder} too, or run \`marmot forget DATABASE ${detail}\` on another ` +
+        "node. Then start again, with a new invitation if `forget` has revoked this one.";
     case "reject: only copy":
       return `Cannot replicate ${dbPath}: it is not the file that this node replicated, and no other node has a copy. ` +
         `Stop Marmot. Then put that file back, or run \`${

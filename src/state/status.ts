@@ -14,7 +14,7 @@ import {
 } from "../core/problems.ts";
 import type { Database } from "../core/database_interface.ts";
 import { EXIT, MarmotError } from "../core/errors.ts";
-import { formatBytes, formatCount, joinLines, quoteShellWord, SHORT_ID_LENGTH } from "../core/format.ts";
+import { formatBytes, formatCommand, formatCount, joinLines, SHORT_ID_LENGTH } from "../core/format.ts";
 import { describeEvent } from "../core/events.ts";
 import { BUSY_TIMEOUT_MS, sqliteProblem } from "../sqlite/driver/connection.ts";
 import { readNextIds } from "../sqlite/metadata/id_partitions.ts";
@@ -43,6 +43,7 @@ import { findFullDisk } from "./full_disk.ts";
 import { formatPosition } from "../core/position.ts";
 import { readPosition } from "./position.ts";
 import { PROXY_OUTCOMES, type ProxyReport, type ProxyStatus } from "../core/proxy_report.ts";
+import { completeCommands } from "../core/suggested_commands.ts";
 import { readProxyReport } from "./proxy_report_file.ts";
 import { type LastVerified, readVerifyFile } from "./verify_report.ts";
 import { writeFileAtomic } from "../runtime/atomic_file.ts";
@@ -518,7 +519,7 @@ export function describeUnlistedConflicts(
     ...elsewhere.map(({ node, entries }) =>
       `${entries} more on node ${
         node.slice(0, SHORT_ID_LENGTH)
-      }, which found the conflict log full; run marmot conflicts there`
+      }, which found the conflict log full; run \`marmot conflicts DATABASE\` there`
     ),
     ...dropped ? [`${dropped} that a version before 0.14 dropped from a full conflict log`] : [],
   ];
@@ -530,6 +531,7 @@ export function describeUnlistedConflicts(
  */
 export function formatStatus(report: StatusReport, main?: StatusReport): string {
   const { faults = [], events = [] } = report;
+  const target = { dbPath: report.db };
   const lines = [
     ...formatIdentityLines(report),
     ...formatProcessLines(report).filter((line) => main === undefined || !formatProcessLines(main).includes(line)),
@@ -558,7 +560,7 @@ export function formatStatus(report: StatusReport, main?: StatusReport): string 
       `ids        ${table}: next ID is ${next}; clients that use 32-bit integers cannot read IDs above ${2 ** 31 - 1}`,
     );
   }
-  for (const reason of report.running ? [] : report.stops) lines.push(`stopped    ${reason}`);
+  for (const reason of report.running ? [] : report.stops) lines.push(`stopped    ${completeCommands(reason, target)}`);
   const own = faults.filter(({ name, cause }) => name || !main?.faults?.some((one) => one.cause === cause));
   for (const [code, group] of Map.groupBy(own, ({ code }) => code)) {
     for (const one of group) lines.push(`problem    ${formatFault(one)}${one.since ? ` (since ${one.since})` : ""}`);
@@ -566,9 +568,9 @@ export function formatStatus(report: StatusReport, main?: StatusReport): string 
   }
   lines.push(...main === undefined ? formatClusterLine(report) : [], ...formatConsistencyLines(report));
   for (const { event, times, last } of events) {
-    lines.push(`event      ${describeEvent(event)} (count ${times}, last at ${last})`);
+    lines.push(`event      ${completeCommands(describeEvent(event), target)} (count ${times}, last at ${last})`);
   }
-  for (const { name, reason } of report.excluded) lines.push(`excluded   ${name}: ${reason}`);
+  for (const { name, reason } of report.excluded) lines.push(`excluded   ${name}: ${completeCommands(reason, target)}`);
   return joinLines(lines);
 }
 
@@ -689,7 +691,7 @@ function formatConsistencyLines(report: StatusReport): string[] {
     const cause = "a row lost its ID or UNIQUE value to another row, or did not fit a migration";
     const losses = lost === 0 ? "" : `; in ${lost} of them, ${cause}`;
     lines.push(
-      `conflicts  ${unresolved} unresolved (run marmot conflicts ${quoteShellWord(report.db)} to list them)${losses}`,
+      `conflicts  ${unresolved} unresolved (run ${formatCommand("conflicts", report.db)} to list them)${losses}`,
     );
   }
   for (const description of describeUnlistedConflicts(conflicts ?? {})) lines.push(`conflicts  ${description}`);
@@ -704,7 +706,7 @@ function formatConsistencyLines(report: StatusReport): string[] {
     const where = silent === 0 ? "all nodes" : `the nodes that responded (${silent} did not respond)`;
     const found = differences === 0
       ? `identical on ${where}`
-      : `${differences} differ (run marmot verify to list them)`;
+      : `${differences} differ (run ${formatCommand("verify", report.db)} to list them)`;
     lines.push(`compared   ${rows} rows at ${finished}: ${found}`);
   }
   return lines;

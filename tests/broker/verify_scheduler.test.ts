@@ -66,7 +66,10 @@ test("every node reports the last verification and the number of differing rows"
     app.exec("UPDATE t SET v = 'unseen' WHERE id = 1 << 60");
     await waitUntil("both nodes report one differing row", () => allReport(2, 1));
     const report = await readStatus(paths[1]!);
-    assert.match(formatStatus(report), /^compared +2 rows at .*: 1 differ \(run marmot verify to list them\)$/m);
+    assert.match(
+      formatStatus(report),
+      /^compared +2 rows at .*: 1 differ \(run marmot verify \S+\.db to list them\)$/m,
+    );
     assert.match((await renderMetrics(report, undefined)).text, /^marmot_verified_differences 1$/m);
   } finally {
     app.close();

@@ -96,7 +96,7 @@ soakOnly(siteTest)(
     const alone = await b.write("alone");
     await waitUntilHealthy(witness);
     await a.serve();
-    await a.program.waitFor(/Remove that directory, run `marmot invite` on .*b\/app\.db/);
+    await a.program.waitFor(/Remove that directory, run `marmot invite \S+b\/app\.db` on .*b\/app\.db/);
     assert.equal((await a.program.exited).code, EXIT.refused);
 
     rmSync(join(a.folder, "app.db-marmot"), { recursive: true });

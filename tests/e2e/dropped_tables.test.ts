@@ -160,7 +160,7 @@ test("fails to start if the backup of the internal tables is also missing, and -
   const marmot = [...marmotCommand(), "--db-path", a.path];
   const failed = await runProgram([...marmot, ...a.args]);
   assert.equal(failed.code, EXIT_REFUSED, failed.stderr);
-  assert.match(failed.stderr, /a tool dropped Marmot's internal tables.*--cleanup.*marmot clone/);
+  assert.match(failed.stderr, /a tool dropped Marmot's internal tables.*`marmot cleanup \S+\.db`.*marmot clone/);
   assert.equal((await runProgram([...marmot, "--cleanup"])).code, 0);
   assert.deepEqual(await a.app.run("SELECT * FROM account ORDER BY id"), rows);
   await a.app.run("INSERT INTO account VALUES ('written', 1)");

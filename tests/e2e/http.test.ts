@@ -77,7 +77,7 @@ test("rejects requests with a foreign Host or Origin, an unsupported method or a
   assert.equal((await get(port, "//")).status, 400);
 });
 
-test("rows need the token that `marmot status` prints, which outlasts a restart", async (cluster) => {
+test("rows need the token that `marmot status DATABASE` prints, which outlasts a restart", async (cluster) => {
   const { path } = cluster.a;
   await restartWithHttp(cluster);
   const headers = tokenHeader(path);
@@ -85,7 +85,7 @@ test("rows need the token that `marmot status` prints, which outlasts a restart"
   for (const route of ["/state", "/changes", "/changes?token=", "/state?token=guess", "/x/../state"]) {
     const { status, text } = await get(port, route);
     assert.equal(status, 403, route);
-    assert.match(text, /address that `marmot status` prints/);
+    assert.match(text, /address that `marmot status DATABASE` prints/);
   }
   assert.equal((await get(port, "/changes", headers, "HEAD")).status, 200);
   assert.equal(statSync(`${path}-marmot/http-token`).mode & 0o077, 0);

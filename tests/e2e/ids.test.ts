@@ -74,7 +74,7 @@ manualTest(
     await a.app.script("INSERT INTO person(age) VALUES (17), (18)");
     const b = await clone(cluster, "b");
     await b.start();
-    const hasWarned = () => Promise.resolve(/WARN .*marmot ids --autoincrement TABLE.*person/.test(b.log));
+    const hasWarned = () => Promise.resolve(/WARN .*marmot ids \S+b\.db --autoincrement TABLE.*person/.test(b.log));
     await waitUntil("b warns that IDs can collide", hasWarned, { nodes: [b] });
     const before = await marmot(a, "ids");
     assert.match(

@@ -1,11 +1,13 @@
 /** Tests automatic replication of schema changes, which is the default. */
 import assert from "node:assert/strict";
 import { readFile } from "node:fs/promises";
+import { dirname } from "node:path";
 import type { Findings } from "../../src/doctor/findings.ts";
 import { connectBroker } from "../../src/nats/jetstream_broker.ts";
 import { SCHEMA_SETTING_KEY } from "../../src/schema/cluster_schema.ts";
 import { createRecordingLog } from "../harness/doubles/recording_log.ts";
 import { clusterTests, isolatedClusterTests, type TestNode, waitUntil } from "../harness/processes/cluster.ts";
+import { runLines } from "../harness/project/documents.ts";
 import { runProgram } from "../harness/runner/process.ts";
 import { marmotCommand } from "../harness/runner/runtime.ts";
 
@@ -56,7 +58,8 @@ test("`marmot schema` reports differences, drops a table on all nodes and switch
   const isDropped = async () => /old was dropped on one node/.test(await marmot(a, "schema"));
   await waitUntil("`marmot schema` reports the dropped table", isDropped, { nodes });
   assert.equal(await hasTable(b, "old")(), true);
-  await marmot(b, "schema", "--drop", "old");
+  const [, drop] = /`(marmot schema \S+b\.db --drop old)`/.exec(await marmot(b, "schema"))!;
+  await runLines([drop!], dirname(b.path));
   await waitUntil("the table is dropped on b", async () => !await hasTable(b, "old")(), { nodes });
   const areEqual = async () => JSON.parse(await marmot(b, "schema", "--json")).nodes.every(isEqual);
   await waitUntil("both nodes report equal schemas", areEqual, { nodes });

@@ -42,7 +42,7 @@ test("keeps replicating while its status files are unwritable and updates the st
   await until("the row is published", () => Promise.resolve(pending.get()?.entries === 0));
   await writeFile(getDataPath("status.request"), "\0");
   await marmot.waitFor("cannot write the status file; will retry");
-  assert.match(marmot.output, /cannot save the join information for `marmot join-command`/);
+  assert.match(marmot.output, /cannot save the join information for `marmot join-command \S+\.db`/);
   assert.doesNotMatch(marmot.output, /replication step failed/);
 
   for (const name of BLOCKED_FILES) await rm(getDataPath(name), { recursive: true });

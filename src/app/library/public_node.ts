@@ -4,6 +4,7 @@ import type { Broker } from "../../core/broker_interface.ts";
 import { BrokerUnreachableError, EXIT, MarmotError } from "../../core/errors.ts";
 import { pollUntil, retryBroker } from "../../core/retry.ts";
 import type { Runtime } from "../../core/runtime_interface.ts";
+import { completeError } from "../../core/suggested_commands.ts";
 import { getPositionAfterWrites, waitUntilReached } from "../../http/position.ts";
 import type { Node as RunningNode } from "../../node/options.ts";
 import { linkDemand } from "../../runtime/link_demand.ts";
@@ -44,7 +45,7 @@ export function createPublicNode(
     linkDemand.record();
     const signal = AbortSignal.any([stopped.signal, ...options?.signal ? [options.signal] : []]);
     return await operation({ dbPath: node.dbPath, runtime, signal, withBroker })
-      .catch((error) => Promise.reject(translateError(error)));
+      .catch((error) => Promise.reject(translateError(completeError(error, node))));
   };
   return {
     // The ID changes if the database file is replaced.

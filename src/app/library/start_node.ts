@@ -7,6 +7,7 @@ import { EXIT, MarmotError } from "../../core/errors.ts";
 import { type HttpServer, startHttp } from "../../http/server.ts";
 import { createLog } from "../../runtime/logger.ts";
 import type { Log, Runtime } from "../../core/runtime_interface.ts";
+import { completeError, completeLog } from "../../core/suggested_commands.ts";
 import { systemRuntime } from "../../runtime/system_runtime.ts";
 import {
   buildConfig,
@@ -40,14 +41,15 @@ export async function startNode(options: StartOptions): Promise<Node> {
     validateOptionNames(options);
     requireFilePath(options.dbPath);
     unregister = registerDatabase(options.dbPath);
-    const runtime = options.runtime ?? systemRuntime(translateLog(options.log ?? createStderrLog()));
+    const log = completeLog(translateLog(options.log ?? createStderrLog()), options);
+    const runtime = options.runtime ?? systemRuntime(log);
     http = await startHttpIfConfigured(options);
     const started = await start(options, runtime);
     http?.attachNode(started);
     return createPublicNode(started, options, runtime, release);
   } catch (error) {
     await release();
-    throw translateError(error);
+    throw translateError(completeError(error, options));
   }
 }
 

@@ -305,7 +305,7 @@ export class BrokerPeer {
     if (!this.local.isSeed || !new GatewayStore(folder).revocations().includes(key)) return;
     const error = new MarmotError(
       "Cannot run this node: `marmot forget` revoked its key. To join again and publish its pending changes, run " +
-        "`marmot invite` on another node, and start this one with --join.",
+        "`marmot invite DATABASE` on another node, and start this one with --join.",
       EXIT.refused,
     );
     this.options.onSuperseded(error);

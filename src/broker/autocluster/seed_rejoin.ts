@@ -8,6 +8,7 @@ import * as v from "valibot";
 import type { Registry } from "../../core/broker_interface.ts";
 import { ClusterNotFormedError, EXIT, MarmotError } from "../../core/errors.ts";
 import type { Log } from "../../core/runtime_interface.ts";
+import { formatCommandOn } from "../../core/suggested_commands.ts";
 import { GatewayStore } from "../gateway/store.ts";
 import { createBrokerDirectories, getBrokerFiles, loadOrCreatePublicKey, writeBrokerState } from "../server/files.ts";
 import { findMembershipReport } from "./candidates.ts";
@@ -141,7 +142,8 @@ export async function prepareRejoin(
 export function staleDirectoryError(folder: string, successor: string, event: string): MarmotError {
   return new MarmotError(
     `Cannot run the embedded broker: ${folder} is out of date, because it dates from before ${event}. ` +
-      `Remove that directory, run \`marmot invite\` on ${successor}, and start this node with --join.`,
+      `Remove that directory, run \`${formatCommandOn("invite", successor)}\` on ${successor}, ` +
+      "and start this node with --join.",
     EXIT.refused,
   );
 }

@@ -57,8 +57,8 @@ export function parseInvitation(text: string): Invitation {
     return { addresses: a, authority: encodePem("CERTIFICATE", Buffer.from(c, "base64")), secret: s, expires: e };
   } catch (cause) {
     throw new MarmotError(
-      "Cannot join: the invitation is invalid or incomplete. Pass the whole line that `marmot invite` printed, or " +
-        "the path of a file that contains it.",
+      "Cannot join: the invitation is invalid or incomplete. Pass the whole line that `marmot invite DATABASE` " +
+        "printed, or the path of a file that contains it.",
       EXIT.usage,
       { cause },
     );

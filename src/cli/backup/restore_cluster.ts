@@ -244,7 +244,11 @@ async function stageUploads(
   { time }: RecoveryPoint,
 ): Promise<string[]> {
   const running = describeRunningImports(dbPath);
-  if (running) throw restoreError(`${running}. Run \`marmot wait\` on their node, or \`marmot forget\` if it is lost`);
+  if (running) {
+    throw restoreError(
+      `${running}. Run \`marmot wait DATABASE\` on their node, or \`marmot forget NODE\` here if it is lost`,
+    );
+  }
   const unimported = keepUnimportedFiles(pastPath, dbPath, Date.parse(time));
   const missing = await stageBlocks(pastPath, dbPath, { store, ...runtime, signal });
   if (missing) throw restoreError(`${missing}. Choose another time, or use --to and copy the other files`);
@@ -347,6 +351,7 @@ async function applyPlans(
         recoveryPoint,
         { ...outcome, skipped, unimported, previous: saved[index]!.id },
         exact !== undefined,
+        dbPath,
       );
     });
     return reportFailure(name, finishing.catch((error) => Promise.reject(toCommandError(dbPath, error))));
@@ -419,7 +424,12 @@ function formatSchemaChanges(changes: readonly SchemaChange[]): string[] {
   return changes.map(({ table, action }) => `Schema change: ${action} ${table}`);
 }
 
-function describeRestore({ time, snapshot }: RecoveryPoint, outcome: RestoreOutcome, isUndoExact: boolean): Report {
+function describeRestore(
+  { time, snapshot }: RecoveryPoint,
+  outcome: RestoreOutcome,
+  isUndoExact: boolean,
+  dbPath: string,
+): Report {
   const { changed, overridden, skipped, unimported } = outcome;
   const rows = formatRows(changed);
   const lines = [
@@ -433,7 +443,8 @@ function describeRestore({ time, snapshot }: RecoveryPoint, outcome: RestoreOutc
   }
   if (overridden > 0) {
     lines.push(
-      `The restore overrode ${overridden} changes that other nodes wrote before applying it. \`marmot conflicts\` lists them.`,
+      `The restore overrode ${overridden} changes that other nodes wrote before applying it. ` +
+        `\`${formatCommand("conflicts", dbPath)}\` lists them.`,
     );
   }
   const complete = isUndoExact && skipped.length === 0 && unimported.length === 0;

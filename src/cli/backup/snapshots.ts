@@ -6,7 +6,7 @@ import { listRecoveryRanges, type RecoveryRange } from "../../parts/backup/resto
 import { describeUnarchived, formatIncomplete } from "../../parts/backup/restore/completeness.ts";
 import { listStoredAuxiliaries, openAuxiliaryStore } from "../../parts/backup/stores/auxiliary_store.ts";
 import { EXIT } from "../../core/errors.ts";
-import { formatBytes, SHORT_ID_LENGTH } from "../../core/format.ts";
+import { formatBytes, quoteShellWord, SHORT_ID_LENGTH } from "../../core/format.ts";
 import {
   measureStaged,
   previewRestore,
@@ -123,8 +123,8 @@ export async function stageDatabase(
     ...describeUnarchived(snapshot),
   ];
   if (incomplete.length > 0) {
-    const advice =
-      "For a consistent state, choose another time with --at, or use --snapshot with an ID from `marmot snapshots`.";
+    const advice = "For a consistent state, choose another time with --at, or use --snapshot with an ID from " +
+      `\`marmot snapshots --store ${quoteShellWord(database.store.description)}\`.`;
     lines.push("These tables are incomplete or stale:", formatIncomplete(incomplete), advice);
   }
   const json = {

@@ -57,13 +57,15 @@ function describeNextSteps({ main, auxiliaries }: CommandContext["site"]): strin
 
 /** The other nodes do not learn of a cleanup. */
 function describeMembership(folder: string): string[] {
-  const forget = "If this node will not return, run `marmot forget` on another one, where `marmot nodes` shows its ID.";
+  const forget = "If this node will not return, run `marmot forget DATABASE NODE` on another one, where " +
+    "`marmot nodes DATABASE` shows its ID.";
   if (!existsSync(getBrokerFiles(new ClusterPlanStore(folder).path).store)) {
     return readMemberFile(folder) === undefined ? [] : [forget];
   }
   return [
     "This node has one of the cluster's brokers, and replication and backups need a majority of them. If fewer than " +
-    "three nodes remain, run `marmot cluster shrink` on one of them before you stop another or remove that directory.",
+    "three nodes remain, run `marmot cluster shrink DATABASE` on one of them before you stop another or remove " +
+    "that directory.",
     forget,
   ];
 }

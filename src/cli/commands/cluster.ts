@@ -4,6 +4,7 @@ import { listNodes } from "../../cluster/node_directory.ts";
 import type { Broker } from "../../core/broker_interface.ts";
 import { EXIT, MarmotError } from "../../core/errors.ts";
 import { retryBroker } from "../../core/retry.ts";
+import { formatCommand } from "../../core/format.ts";
 import { readMemberFile } from "../../state/membership_file.ts";
 import {
   type BrokerTopology,
@@ -87,7 +88,8 @@ export async function cluster(
       await context.runtime.clock.sleep(POLL_INTERVAL_MS, context.signal);
     }
     if (!topology.single && topology.over === undefined) throw lostRequestError();
-    return report("completed", "This node now runs the only broker. To undo this, run `marmot cluster grow`.");
+    const grow = formatCommand("cluster grow", context.dbPath);
+    return report("completed", `This node now runs the only broker. To undo this, run \`${grow}\`.`);
   }, CONNECT_TIMEOUT_MS);
 }
 

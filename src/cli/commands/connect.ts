@@ -3,7 +3,7 @@ import process from "node:process";
 import { errors } from "@nats-io/transport-node";
 import { ClusterPlanStore } from "../../broker/server/cluster_topology.ts";
 import { type ListedNode, listNodes } from "../../cluster/node_directory.ts";
-import { listShortNames } from "../../cluster/node_names.ts";
+import { listShortNames } from "../../core/node_names.ts";
 import { type Feature, listNodesWithout } from "../../cluster/features.ts";
 import { openAuxiliaryBroker } from "../../cluster/site_databases.ts";
 import type { Broker } from "../../core/broker_interface.ts";
@@ -197,7 +197,7 @@ export async function requireFeature(
   if (outdated.length === 0) return;
   throw new MarmotError(
     `Cannot ${operation}: these nodes last ran an older version of Marmot: ${outdated.join(", ")}. ` +
-      "Upgrade and start them, or remove them with `marmot forget`.",
+      "Upgrade and start them, or remove them with `marmot forget NODE`.",
     EXIT.refused,
   );
 }

@@ -22,6 +22,7 @@ import { listVanished, removeVanished, type VanishedNode } from "../../cluster/v
 import type { Broker, Registry } from "../../core/broker_interface.ts";
 import { EXIT, MarmotError } from "../../core/errors.ts";
 import { formatCommand, joinLines, SHORT_ID_LENGTH } from "../../core/format.ts";
+import { formatCommandOn } from "../../core/suggested_commands.ts";
 import { findDatabase } from "../../state/data_directory.ts";
 import { readMemberFile } from "../../state/membership_file.ts";
 import { awaitConfirmation } from "./invitations.ts";
@@ -34,8 +35,6 @@ import { FILES_DATABASE } from "../../state/site_file.ts";
 import { listUnlistedMembers } from "../../broker/gateway/unlisted_members.ts";
 
 const REPLACE_SECRET = "Run `marmot cluster shrink`, forget the node, then run `marmot cluster grow`";
-const UNKNOWN_CHANGES = "Warning: the node is offline, so it is unknown how many unsent changes it has. Keep its " +
-  "disk until you have checked `marmot status` there. If it joins again, it publishes them.";
 const SEE_MANUAL = 'See "Revoking access" in docs/operate/security.md';
 const PEER_SECRET_REMAINS = "Warning: if the machine has the secret of --peers, it can join again. " +
   "To prevent that, replace the secret on the other nodes.";
@@ -99,7 +98,7 @@ export async function forget(context: CommandContext, name: string, force: boole
     if (node.pending > 0) {
       lines.push(`${node.pending} changes that existed only on that node at ${node.time} are lost.`);
     }
-    if (node.state !== "runs") lines.push(UNKNOWN_CHANGES);
+    if (node.state !== "runs") lines.push(describeUnknownChanges(node.name));
     if (nodes.some(({ backup }) => backup) && nodes.every(({ id, backup }) => id === node.id || !backup)) {
       lines.push("Warning: the backup has ended, because no other node has --store. Restart one with that option.");
     }
@@ -188,6 +187,11 @@ function nodeObstacle(
     "Run the node until it has published them, or use --force";
 }
 
+function describeUnknownChanges(name: string): string {
+  return "Warning: the node is offline, so it is unknown how many unsent changes it has. Keep its disk until " +
+    `you have checked \`${formatCommandOn("status", name)}\` there. If it joins again, it publishes them.`;
+}
+
 /** Returns the lines to print, once every running gateway has confirmed the revocation. */
 async function revokeKey(
   context: CommandContext,
@@ -216,26 +220,27 @@ async function revokeKey(
       `The node may still have access: the revocation is recorded, but ${
         unconfirmed.join(" and ")
       } did not confirm it. ` +
-        "Start or upgrade Marmot there and check its log, then run `marmot forget` again.",
+        "Start or upgrade Marmot there and check its log, then repeat this command.",
       EXIT.failure,
     );
   }
   // The node may have volunteered as a broker again before it was disconnected.
   await withdrawCandidate(registry, key);
+  const invite = formatCommand("invite", context.dbPath);
   return [
     "Its key and the invitation that it used are revoked.",
     ...new Set(
       voided.map(({ id }) =>
-        `Invitation ${id.slice(0, SHORT_ID_LENGTH)} had uses left. New nodes need a new one from \`marmot invite\`.`
+        `Invitation ${id.slice(0, SHORT_ID_LENGTH)} had uses left. New nodes need a new one from \`${invite}\`.`
       ),
     ),
-    ...describeFormerInvitations(key, before),
+    ...describeFormerInvitations(key, before, context.dbPath),
     ...offline.map((name) => `${name} is offline and will apply the revocation when it returns.`),
   ];
 }
 
 /** Names the invitations that a reader or a device may have used with a former key, if the registry does not say which. */
-function describeFormerInvitations(key: string, access: Access): string[] {
+function describeFormerInvitations(key: string, access: Access, dbPath: string): string[] {
   const { roles = {}, invitations = [], left = [], revoked } = access;
   if (!(key in roles) || invitations.some(({ role, used }) => role === undefined && used.includes(key))) return [];
   return listOpenInvitations(access).filter(({ id, role, used, spent, expires }) => {
@@ -243,7 +248,7 @@ function describeFormerInvitations(key: string, access: Access): string[] {
     return isValid && role === undefined && (spent > 0 || used.some((former) => left.includes(former)));
   }).map(({ id }) => id.slice(0, SHORT_ID_LENGTH)).map((id) =>
     `Warning: invitation ${id} still admits full members. If the node had it before its role, run ` +
-    `\`marmot invite --revoke ${id}\`.`
+    `\`${formatCommand("invite", dbPath)} --revoke ${id}\`.`
   );
 }
 

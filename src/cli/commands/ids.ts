@@ -45,7 +45,9 @@ export function ids({ dbPath }: CommandContext, { autoincrement: table, manual, 
   enableAutoincrement(dbPath, table);
   const text =
     `Table ${table} now uses AUTOINCREMENT, and keeps it if a migration rebuilds the table. Run this command on ` +
-    "every node so that their IDs cannot collide, or run `marmot doctor --fix` once for all tables and nodes.";
+    `every node so that their IDs cannot collide, or run \`${
+      formatCommand("doctor", dbPath)
+    } --fix\` once for all tables and nodes.`;
   return { text, json: { autoincrement: table } };
 }
 

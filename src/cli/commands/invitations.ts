@@ -1,5 +1,5 @@
 /** `marmot invite --list` and `--revoke`: manages the invitations of all gateways. */
-import { alignColumns, SHORT_ID_LENGTH } from "../../core/format.ts";
+import { alignColumns, formatCommand, SHORT_ID_LENGTH } from "../../core/format.ts";
 import {
   type Access,
   type IssuedInvitation,
@@ -70,8 +70,8 @@ export async function listInvitations(context: CommandContext): Promise<Report> 
 export async function revokeInvitation(context: CommandContext, prefix: string): Promise<Report> {
   // The argument is not echoed, because it may be the secret invitation itself.
   if (!ID_PREFIX.test(prefix)) throw revokeError(`--revoke takes an ID of ${SHORT_ID_LENGTH} hexadecimal digits`);
-  const text =
-    `Revoked invitation ${prefix}. Nodes that already joined with it remain members; \`marmot forget\` removes them.`;
+  const text = `Revoked invitation ${prefix}. Nodes that already joined with it remain members; ` +
+    `\`${formatCommand("forget", context.dbPath)} NODE\` removes one.`;
   const done = { text, json: { revoked: prefix, confirmed: true } };
   const delayed = (note: string) => ({ text: `${text}\n${note}`, json: { ...done.json, confirmed: false } });
   const { folder } = findDatabase(context.dbPath, false);

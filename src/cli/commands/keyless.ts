@@ -1,7 +1,7 @@
 /** `marmot keyless`: lists the tables without a primary key, and starts replicating them in an existing cluster. */
 import { enableKeylessTables, replicatesKeylessTables } from "../../cluster/membership.ts";
 import type { Database } from "../../core/database_interface.ts";
-import { alignColumns } from "../../core/format.ts";
+import { alignColumns, formatCommand } from "../../core/format.ts";
 import { getExclusionReason } from "../../core/table_filter.ts";
 import { readSchema, type Table } from "../../sqlite/catalog/introspect.ts";
 import { fold } from "../../sqlite/driver/quote.ts";
@@ -32,8 +32,9 @@ export async function keyless(
     return await replicatesKeylessTables(broker.registry);
   });
   const tables = withDatabase(context.dbPath, { readOnly: true }, (db) => listKeylessTables(db, context));
+  const command = formatCommand("keyless", context.dbPath);
   const summary = isEnabled ? "This cluster replicates tables without a primary key." : [
-    "This cluster does not replicate tables without a primary key. To start, run `marmot keyless replicate`.",
+    `This cluster does not replicate tables without a primary key. To start, run \`${command} replicate\`.`,
     "Every node then publishes its rows, so first delete the rows that should not spread. This cannot be undone.",
   ].join("\n");
   const lines = alignColumns(tables.map((table) => [table.table, describeIdentity(table)]));

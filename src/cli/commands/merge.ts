@@ -1,6 +1,6 @@
 /** `marmot merge`: shows and sets how concurrent updates are merged, for the cluster and for each table. */
 import { type MergeRequest, requestMergePolicy, type TableReport } from "../../app/merge_settings.ts";
-import { alignColumns } from "../../core/format.ts";
+import { alignColumns, formatCommand } from "../../core/format.ts";
 import { pollUntil } from "../../core/retry.ts";
 import type { MergePolicy } from "../../sqlite/metadata/merge_policy.ts";
 import { findDatabase, isRunning } from "../../state/data_directory.ts";
@@ -24,7 +24,7 @@ export async function merge(context: CommandContext, request: MergeRequest): Pro
   if (warning !== undefined) printError(`Warning: ${warning}`);
   if (isChange) await waitForAdoption(context, isAdopted);
   const json = { merge: policy.mode, adopted: isAdopted(), tables: report() };
-  return { text: format(policy, json.tables, json.adopted), json };
+  return { text: format(policy, json.tables, json.adopted, context.dbPath), json };
 }
 
 async function waitForAdoption(
@@ -36,10 +36,12 @@ async function waitForAdoption(
   await pollUntil(isOver, ADOPTION_POLL_MS, clock, signal, ADOPTION_TIMEOUT_MS);
 }
 
-function format({ mode }: MergePolicy, reports: readonly TableReport[], isAdopted: boolean): string {
+function format({ mode }: MergePolicy, reports: readonly TableReport[], isAdopted: boolean, dbPath: string): string {
   const summary = mode === "column"
     ? "By default, concurrent updates are merged by column."
-    : "By default, an update replaces the whole row. To merge by column, run `marmot merge --by column`.";
+    : `By default, an update replaces the whole row. To merge by column, run \`${
+      formatCommand("merge", dbPath)
+    } --by column\`.`;
   const lines = alignColumns(reports.map(({ table, merge, max, sum, groups, reason }) => {
     const notes = [
       ...reason === undefined ? [] : [reason],

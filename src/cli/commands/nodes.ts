@@ -1,6 +1,6 @@
 /** `marmot nodes`: lists the cluster's nodes and their state. */
 import type { Broker } from "../../core/broker_interface.ts";
-import { alignColumns, formatCount, joinLines, SHORT_ID_LENGTH } from "../../core/format.ts";
+import { alignColumns, formatCommand, formatCount, joinLines, SHORT_ID_LENGTH } from "../../core/format.ts";
 import { formatClearCommand, type ListedFault, readRecordedFaults } from "../../cluster/fault_records.ts";
 import { type ListedNode, listNodes } from "../../cluster/node_directory.ts";
 import {
@@ -58,8 +58,8 @@ export async function nodes(
     formatNodeTable(shown, context.dbPath),
     ...leftBehind.length > 0 ? [joinLines(leftBehind)] : [],
     ...brokers ? [formatBrokerTable(brokers, shown)] : [],
-    ...vanished.length > 0 ? [describeVanished(vanished)] : [],
-    ...unlisted.length > 0 ? [describeUnlisted(unlisted)] : [],
+    ...vanished.length > 0 ? [describeVanished(vanished, context.dbPath)] : [],
+    ...unlisted.length > 0 ? [describeUnlisted(unlisted, context.dbPath)] : [],
     describeLatestSnapshot(snapshots),
   ].join("\n\n");
   const json = shown.map(({ server, ...node }) => {
@@ -74,14 +74,18 @@ export function formatState(state: ListedNode["state"] | ListedBroker["state"]):
   return state === "runs" ? "running" : state;
 }
 
-function describeVanished(nodes: readonly VanishedNode[]): string {
-  const rows = alignColumns(nodes.map(({ id, name }) => [id.slice(0, SHORT_ID_LENGTH), name]));
-  return ["These ephemeral nodes have vanished, and keep their access until `marmot forget`:", ...rows].join("\n");
+function describeAccess(dbPath: string): string {
+  return `keep their access until \`${formatCommand("forget", dbPath)} NODE\``;
 }
 
-function describeUnlisted(nodes: readonly UnlistedMember[]): string {
+function describeVanished(nodes: readonly VanishedNode[], dbPath: string): string {
+  const rows = alignColumns(nodes.map(({ id, name }) => [id.slice(0, SHORT_ID_LENGTH), name]));
+  return [`These ephemeral nodes have vanished, and ${describeAccess(dbPath)}:`, ...rows].join("\n");
+}
+
+function describeUnlisted(nodes: readonly UnlistedMember[], dbPath: string): string {
   const rows = alignColumns(nodes.map(({ id, name, role, time }) => [id.slice(0, SHORT_ID_LENGTH), name, role, time]));
-  return ["These nodes have joined but never reported, and keep their access until `marmot forget`:", ...rows].join(
+  return [`These nodes have joined but never reported, and ${describeAccess(dbPath)}:`, ...rows].join(
     "\n",
   );
 }

@@ -4,6 +4,7 @@ import type { EffectiveConfig } from "../../config/effective.ts";
 import { escapeText } from "../../core/format.ts";
 import { redactMessage } from "../../core/redaction.ts";
 import type { Log, LogFields } from "../../core/runtime_interface.ts";
+import { completeLog } from "../../core/suggested_commands.ts";
 import { createLog } from "../../runtime/logger.ts";
 import { STDERR, STDOUT, writeStdio } from "../../runtime/stdio.ts";
 import { toLabel } from "../../state/site_file.ts";
@@ -66,7 +67,8 @@ function toTextFields(fields: LogFields): LogFields {
   return typeof fields.database === "string" ? { ...fields, database: toLabel(fields.database) } : fields;
 }
 
-export function createCommandLog({ config: { logFormat: format, logLevel: level } }: EffectiveConfig): Log {
+export function createCommandLog({ config }: EffectiveConfig): Log {
+  const { logFormat: format, logLevel: level, dbPath } = config;
   const isTerminal = process.stderr.isTTY === true;
   const bar = new ProgressBar({
     write: (text) => writeStdio(STDERR, text),
@@ -76,7 +78,8 @@ export function createCommandLog({ config: { logFormat: format, logLevel: level 
     bar.clear();
     writeStdio(STDERR, line);
   };
-  const log = createLog({ format, level, colors: isTerminal && !process.env.NO_COLOR, toTextFields, write });
+  const colors = isTerminal && !process.env.NO_COLOR;
+  const log = completeLog(createLog({ format, level, colors, toTextFields, write }), { dbPath });
   const hasBar = isTerminal && process.env.TERM !== "dumb" && format === "text" && ["debug", "info"].includes(level);
   return hasBar ? { ...log, progress: (report) => bar.show(report) } : log;
 }

@@ -1,5 +1,5 @@
 /** `marmot schema`: compares the nodes' schemas, sets the schema mode and resolves differences. */
-import { alignColumns, joinLines, quoteShellWord, SHORT_ID_LENGTH } from "../../core/format.ts";
+import { alignColumns, formatCommand, joinLines, quoteShellWord, SHORT_ID_LENGTH } from "../../core/format.ts";
 import type { Broker } from "../../core/broker_interface.ts";
 import { EXIT, MarmotError } from "../../core/errors.ts";
 import { findDatabase, withDatabase } from "../../state/data_directory.ts";
@@ -19,6 +19,7 @@ import { type CommandContext, requireFullMember } from "./context.ts";
 import type { Report } from "./output.ts";
 import { findCommonSchema, formatState } from "./nodes.ts";
 import { selectTrusted } from "../../core/roles.ts";
+import { completeCommands } from "../../core/suggested_commands.ts";
 
 const MODE_DESCRIPTIONS: Readonly<Record<SchemaMode, string>> = {
   replicated: "replicated: a schema change on one node is applied on all nodes",
@@ -55,14 +56,16 @@ export async function schema(
     }
     if (drop !== undefined) return { text: `All nodes will drop ${drop}.`, json: { drop } };
     if (decide) {
-      const text = "All nodes will adopt this node's schema. Run `marmot schema` to see their progress.";
+      const text = `All nodes will adopt this node's schema. Run \`${
+        formatCommand("schema", context.dbPath)
+      }\` to see their progress.`;
       return { text, json: { decided: true } };
     }
     const state = await readClusterSchema(registry);
-    if (mode !== undefined) return { text: `The schema is ${MODE_DESCRIPTIONS[mode]}.`, json: { schema: mode } };
+    if (mode !== undefined) return { text: describeMode(mode, context.dbPath), json: { schema: mode } };
     requireValidRecord(state);
     const nodes = await listNodes(broker, context.runtime, context.signal);
-    return { text: formatTable(state, nodes), json: buildReport(state, nodes) };
+    return { text: formatTable(state, nodes, context.dbPath), json: buildReport(state, nodes) };
   });
 }
 
@@ -74,7 +77,8 @@ function chooseSetting({ streams }: Broker, mode: SchemaMode): SchemaSetting {
 function requireValidRecord({ mode, rejection }: ClusterSchema): void {
   if (mode === "local" || rejection === undefined) return;
   throw new MarmotError(
-    `Cannot use the cluster schema: ${rejection}. Run \`marmot schema --decide\` on a node that has the correct schema.`,
+    `Cannot use the cluster schema: ${rejection}. ` +
+      "If this node has the correct schema, run `marmot schema --decide`. Otherwise, do so on a node that has it.",
     EXIT.refused,
   );
 }
@@ -133,7 +137,11 @@ function buildReport(state: ClusterSchema, nodes: readonly ListedNode[]) {
   };
 }
 
-function formatTable(state: ClusterSchema, nodes: readonly ListedNode[]): string {
+function describeMode(mode: SchemaMode, dbPath: string): string {
+  return completeCommands(`The schema is ${MODE_DESCRIPTIONS[mode]}.`, { dbPath });
+}
+
+function formatTable(state: ClusterSchema, nodes: readonly ListedNode[], dbPath: string): string {
   const states = describeStates(state, nodes);
   const rows = nodes.map((
     { id, name, state },
@@ -141,8 +149,9 @@ function formatTable(state: ClusterSchema, nodes: readonly ListedNode[]): string
   ) => [id.slice(0, SHORT_ID_LENGTH), name, formatState(state), states[index]!]);
   const lines = alignColumns([["node", "location", "state", "schema"], ...rows]);
   const dropped = state.mode === "local" ? [] : state.agreed.dropped.filter(({ isConfirmed }) => !isConfirmed);
+  const command = formatCommand("schema", dbPath);
   const dropHints = dropped.map(({ name }) =>
-    `${name} was dropped on one node. To drop it on all nodes, run \`marmot schema --drop ${quoteShellWord(name)}\`.`
+    `${name} was dropped on one node. To drop it on all nodes, run \`${command} --drop ${quoteShellWord(name)}\`.`
   );
-  return joinLines([`The schema is ${MODE_DESCRIPTIONS[state.mode]}.`, "", ...lines, ...dropHints]);
+  return joinLines([describeMode(state.mode, dbPath), "", ...lines, ...dropHints]);
 }

@@ -4,6 +4,7 @@ import { BrokerUnreachableError, EXIT, MarmotError } from "../../core/errors.ts"
 import { formatCount, joinLines, quoteShellWord, SHORT_ID_LENGTH } from "../../core/format.ts";
 import { ProgressReporter } from "../../core/progress.ts";
 import { retryBroker } from "../../core/retry.ts";
+import { completeCommands } from "../../core/suggested_commands.ts";
 import { buildFindings, describeOrphans } from "../../doctor/findings.ts";
 import { formatFinding } from "../../doctor/format.ts";
 import { findDatabase, isRunning, type NodePlace } from "../../state/data_directory.ts";
@@ -155,7 +156,7 @@ export function formatReport(
   const { notCompared = [] } = report;
   const listed = new Set([...unfinished, ...skipped.map(({ table }) => table)].map(fold));
   for (const { table, reason } of notCompared) {
-    if (!listed.has(fold(table))) lines.push(`${table} was not compared: ${reason}`);
+    if (!listed.has(fold(table))) lines.push(`${table} was not compared: ${completeCommands(reason, { dbPath })}`);
   }
   for (const node of silent) {
     const advice = claimed.includes(node) ? CLAIMED_ADVICE : isMain ? suggestForget(node, dbPath) : "";

@@ -1,6 +1,7 @@
 /** Runs a command for each database of a site, and combines the reports. */
 import { basename } from "node:path";
 import { EXIT, MarmotError } from "../../core/errors.ts";
+import { completeError } from "../../core/suggested_commands.ts";
 import { selectStarted, type SiteDatabase, toLabel } from "../../state/site_file.ts";
 import { type CommandContext, withDatabasePath } from "./context.ts";
 import type { Report } from "./output.ts";
@@ -25,7 +26,8 @@ export async function collectReports<R extends Report>(
   if (databases.length < 2) return [{ ...await run(context), name: basename(dbPath ?? "") }];
   const reports: Promise<NamedReport>[] = [];
   for (const { name, dbPath } of databases.toReversed()) {
-    reports.unshift(reportFailure(name, run(withDatabasePath(context, dbPath))));
+    const running = run(withDatabasePath(context, dbPath));
+    reports.unshift(reportFailure(name, running.catch((error) => Promise.reject(completeError(error, { dbPath })))));
     if (!isConcurrent) await reports[0];
   }
   return await Promise.all(reports);

@@ -122,7 +122,7 @@ function describeAbsence(place: NodePlace): string {
   if (!existsSync(place.dbPath)) return `${place.dbPath} does not exist. Its node may still be joining or restoring it`;
   return isRunning(place)
     ? NO_CHANNEL
-    : `Marmot is not running on this database. Start \`marmot ${place.dbPath}\` first`;
+    : `Marmot is not running on this database. Start it with its usual command first`;
 }
 
 export interface Singleton {

@@ -44,7 +44,7 @@ export function watchRenames(place: NodePlace, { clock, log }: Runtime, stop: Ab
     log.warn("the command has renamed a column before it failed", {
       hint:
         "if SQLite named a __marmot__ trigger when it dropped that column, run the DROP COLUMN again; it works now. " +
-        "To run the whole migration without these triggers, use `marmot lock --maintenance`",
+        "To run the whole migration without these triggers, use `marmot lock --maintenance -- COMMAND`",
     });
   };
 }

@@ -100,7 +100,7 @@ export async function runMaintenance(context: MaintenanceContext, application: A
 function requireMaintainable(databases: readonly Database[]): void {
   for (const db of databases) {
     if (process.platform === "win32") {
-      throw refuse(db.path, "Windows cannot stop the command's processes reliably. Use `marmot import`");
+      throw refuse(db.path, "Windows cannot stop the command's processes reliably. Use `marmot import FILE`");
     }
     if (journalMode(db) !== "wal") throw refuse(db.path, "it has a rollback journal. Start Marmot with --wal");
     if (!hasReplicatedSchema(db)) {

@@ -7,6 +7,7 @@ import { listPeerNames } from "../../cluster/node_directory.ts";
 import { EXIT, MarmotError } from "../../core/errors.ts";
 import { formatCommand } from "../../core/format.ts";
 import type { Log } from "../../core/runtime_interface.ts";
+import { completeLog } from "../../core/suggested_commands.ts";
 import { type NodeHost, type RunningNode, startNode } from "../../node/node.ts";
 import { IdSequences } from "../../sqlite/metadata/id_partitions.ts";
 import {
@@ -92,13 +93,14 @@ export function buildAuxiliaryOptions(
   const { snapshots, runtime } = main;
   const label = (level: Exclude<keyof Log, "progress">): Log["info"] => (message, fields) =>
     runtime.log[level](message, { database: name, ...fields });
-  const log = {
+  const labeled = {
     ...runtime.log,
     debug: label("debug"),
     info: label("info"),
     warn: label("warn"),
     error: label("error"),
   };
+  const log = completeLog(labeled, { dbPath });
   return {
     ...main,
     dbPath,

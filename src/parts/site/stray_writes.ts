@@ -75,7 +75,8 @@ function describeJobs(tables: readonly string[] = []): string | undefined {
   if (tables.length === 0) return undefined;
   const named = tables.map((table) => JSON.stringify(table)).join(", ");
   return `several nodes change the same rows of ${named} outside any request, so background jobs probably run more ` +
-    "than once. Run the application with --exclusive, or disable its threads and run the jobs with `marmot lock`";
+    "than once. Run the application with --exclusive, or disable its threads and run the jobs with " +
+    "`marmot lock -- COMMAND`";
 }
 
 function describeFiles(paths: readonly string[]): string | undefined {

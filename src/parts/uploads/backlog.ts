@@ -93,7 +93,7 @@ export class Backlog implements Disposable {
     this.importers = nodes.map(({ id }) => id);
     if (nodes.length === 0) return undefined;
     return `${this.awaited || "some"} uploads exist only on ${nodes.map(({ name }) => name).join(" and ")}; ` +
-      "start that node, or run `marmot forget` if it is lost";
+      "start that node, or run `marmot forget NODE` if it is lost";
   }
 
   recordFirstScan(): void {

@@ -216,7 +216,7 @@ export class LiveDatabases implements Disposable {
     for (;;) {
       const { open, diverged } = await this.peers?.query(path) ?? {};
       if (diverged !== undefined) {
-        const remedy = "run `marmot doctor` there";
+        const remedy = "run `marmot doctor DATABASE` there";
         throw this.refuse(path, `another copy that was never stored is on ${diverged.join(" and ")}`, remedy);
       }
       if (open === undefined) return;

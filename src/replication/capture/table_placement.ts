@@ -15,8 +15,9 @@ import { EXACT_COLLATION } from "../../wire/counted_rows.ts";
 const REPORT_AFTER_FAILURES = 8;
 
 const MISPLACED_ADVICE = "Other tables are still published. Drop the constraint to publish the pending changes. " +
-  "To keep it, move to a new cluster: drop it for now, stop the application, run `marmot wait --nodes all` on every " +
-  "node, and stop them. On one node, run `marmot cleanup --keep-settings`, move the data directory aside, " +
+  "To keep it, move to a new cluster: drop it for now, stop the application, run " +
+  "`marmot wait DATABASE --nodes all` on every node, and stop them. On this node, run " +
+  "`marmot cleanup --keep-settings`, move the data directory aside, " +
   "add the constraint and start Marmot (on an external broker, with a new --stream-prefix and --subject-prefix). " +
   "Then join the others as new nodes.";
 

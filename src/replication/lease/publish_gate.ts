@@ -11,7 +11,8 @@ import { HolderPauses } from "./holder_pauses.ts";
 const APPLY_POLL_MS = 250;
 const REPORT_STALE_AFTER_MS = 120_000;
 const STALE_REASON = "Cannot publish writes that were made without the write lease: the holder keeps writing first " +
-  "(retrying). Run any command under `marmot lock` on this node to publish them, and run large jobs that way.";
+  "(retrying). Run any command with `marmot lock -- COMMAND` on this node to publish them, and run large jobs " +
+  "that way.";
 
 export class PublishGate {
   /** The sequence that apply must reach. Later arrivals do not move it, so a busy holder cannot starve this node. */

@@ -17,8 +17,9 @@ import type { MigrationContents } from "./job_context.ts";
 
 export const UNSHARED_MIGRATION =
   "this node has run a migration that cannot be combined with the cluster's. It keeps its writes, and continues once " +
-  "another node has the same migrations. To discard its migration instead, run `marmot schema --decide` on another " +
-  "node. Unless a migration history records it, that also undoes all unpublished writes, and saves them for review";
+  "another node has the same migrations. To discard its migration instead, run `marmot schema DATABASE --decide` on " +
+  "another node. Unless a migration history records it, that also undoes all unpublished writes, and saves them for " +
+  "review";
 
 export interface Overlap {
   /** Set if this node does not have the schema that the image builds on. */

@@ -281,7 +281,7 @@ function getStopReason(error: unknown, stream: string): string | undefined {
     // After a truncation, a clone would lack the changes that only this node has.
     const remedy = isTruncated(error)
       ? "restart this node without that option."
-      : "create a new copy with `marmot clone` on a healthy node.";
+      : "create a new copy with `marmot clone DATABASE COPY` on a healthy node.";
     return `${error.message}: ${cause}. ${WRITES_QUEUED_NOTICE} Running nodes recover from each other automatically. If this node runs with --no-heal, ${remedy}`;
   }
   if (error instanceof MessageFormatError) return `${stream}: ${error.message}`;

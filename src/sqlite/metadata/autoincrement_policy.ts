@@ -91,7 +91,9 @@ export function findAutoincrementRisk(db: Database, table: Table, schema: Schema
 /** Returns the reason why a colliding table must not be given AUTOINCREMENT automatically, if there is one. */
 export function findReasonToSkip(db: Database, table: Table, schema: Schema): string | undefined {
   const isReverted = readAutoincrementPolicy(db).reverted?.includes(fold(table.name));
-  return isReverted ? "AUTOINCREMENT was removed with `marmot ids --revert`" : findAutoincrementRisk(db, table, schema);
+  return isReverted
+    ? "AUTOINCREMENT was removed with `marmot ids --revert TABLE`"
+    : findAutoincrementRisk(db, table, schema);
 }
 
 /** Returns the replicated tables in which SQLite assigns IDs without a partition. */

@@ -69,7 +69,7 @@ test("a moved file publishes its pending changes once its former place is forgot
   const moved = await addCopy(cluster, original);
   // A service manager repeats the start.
   for (let attempt = 0; attempt < 2; attempt++) {
-    await assert.rejects(moved.start(INVITED), new RegExp(`unpublished changes.*marmot forget ${id}`));
+    await assert.rejects(moved.start(INVITED), new RegExp(`unpublished changes.*marmot forget DATABASE ${id}`));
   }
   await removeFromDirectory(cluster.registry, [id]);
   await moved.start(INVITED);

@@ -335,7 +335,7 @@ test("reports a schema change that fails locally, and waits for a decision on co
   // The index uses a function that only the application defines.
   a.run("CREATE INDEX halves ON t(half(v))");
   await pair.replicate();
-  assert.match(pair.problems(b).join(), /no such function: half\. .*marmot schema --decide/);
+  assert.match(pair.problems(b).join(), /no such function: half\. .*marmot schema DATABASE --decide/);
   b.run("CREATE INDEX halves ON t(half(v))");
   await pair.replicate();
   assert.deepEqual(pair.problems(b), []);

@@ -114,7 +114,7 @@ export async function shareBlocks(
     if (length === 0) return;
     if (length < left) [left, advancedAt] = [length, clock.now()];
   }
-  const reason = "the other nodes do not take the restored uploads. Check their disks with `marmot status`";
+  const reason = "the other nodes do not take the restored uploads. Check their disks with `marmot nodes`";
   throw new MarmotError(`Cannot restore the cluster: ${reason}.`, EXIT.refused);
 }
 

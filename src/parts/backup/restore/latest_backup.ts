@@ -1,20 +1,20 @@
 /** Selects the backup to restore automatically. A store can hold several, because every restore starts a new cluster. */
 import { EXIT, MarmotError } from "../../../core/errors.ts";
-import { SHORT_ID_LENGTH } from "../../../core/format.ts";
+import { quoteShellWord, SHORT_ID_LENGTH } from "../../../core/format.ts";
 import type { Store } from "../../../core/store_interface.ts";
 import { type Manifest, readManifests } from "../../../snapshot/manifest.ts";
 import { readWriter } from "../stores/writer_record.ts";
 import type { RecoveryTarget } from "./recovery_points.ts";
-import type { Log } from "../../../core/runtime_interface.ts";
+import type { Log, LogFields } from "../../../core/runtime_interface.ts";
 import { openAuxiliaryStore } from "../stores/auxiliary_store.ts";
 
 const ADVICE = "To choose a backup, run `marmot restore --cluster-id ID --to FILE` before starting.";
 /** Only the operator may give up the writes of a cluster that has run for longer. */
 const MAX_UNFINISHED_MS = 600_000;
 const UNFINISHED_WARNING = "passing over a newer backup, because its cluster stopped before it had stored the whole " +
-  "site; `marmot restore --cluster-id` recovers the rows that it has";
+  "site; the remedy recovers the rows that it has";
 const WHOLE_WARNING = "the newest backup lacks a part of the site, but has run too long to be passed over; " +
-  "`marmot restore --cluster-id` can restore this older, whole one instead";
+  "the remedy can restore this older, whole one instead";
 
 interface Backup {
   readonly target: RecoveryTarget;
@@ -53,7 +53,7 @@ export async function latestBackup(
   const ambiguous = (reason: string) =>
     new MarmotError(`Cannot select a backup in ${store.description}: ${reason}. ${ADVICE}`, EXIT.refused);
   for (const { target } of site === undefined ? [] : await findUnfinished(store, backups, site, signal)) {
-    site!.runtime.log.warn(UNFINISHED_WARNING, { cluster: target.cluster });
+    site!.runtime.log.warn(UNFINISHED_WARNING, describeBackup(store, target));
     backups.pop();
   }
   const latest = backups.at(-1);
@@ -65,6 +65,12 @@ export async function latestBackup(
   if (concurrent.length === 1) return latest.target;
   const ids = concurrent.map(({ target }) => target.cluster?.slice(0, SHORT_ID_LENGTH) ?? target.id);
   throw ambiguous(`the clusters ${ids.join(" and ")} used it at the same time`);
+}
+
+/** Returns the log fields for a backup that the operator may want to restore. */
+function describeBackup({ description }: Store, { cluster, id }: RecoveryTarget): LogFields {
+  const backup = cluster === undefined ? `--snapshot ${id}` : `--cluster-id ${cluster}`;
+  return { cluster, remedy: `marmot restore --store ${quoteShellWord(description)} ${backup} --to FILE` };
 }
 
 /** Returns the short-lived backups that follow the last one with all of the site's stored databases. */
@@ -82,6 +88,6 @@ async function findUnfinished(
   );
   const later = whole < 0 ? [] : backups.slice(whole + 1);
   if (later.reduce((sum, { start, end }) => sum + end - start, 0) <= MAX_UNFINISHED_MS) return later;
-  runtime.log.warn(WHOLE_WARNING, { cluster: backups[whole]!.target.cluster });
+  runtime.log.warn(WHOLE_WARNING, describeBackup(store, backups[whole]!.target));
   return [];
 }

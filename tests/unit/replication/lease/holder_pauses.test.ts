@@ -37,7 +37,7 @@ test("a node warns after two minutes of rejections, until a batch is accepted", 
   const gate = new PublishGate(engine as never, { condition } as never);
   const isWarning = [STALE, STALE, STALE, STALE, ACCEPTED].map((delivery, step) => {
     gate.getDelayMs({ queue: [{ ...delivery, sequence: step + 1 }], received: step + 1 } as never, 50_000 * step);
-    return warning?.includes("`marmot lock`") === true;
+    return warning?.includes("`marmot lock -- COMMAND`") === true;
   });
   assert.deepEqual(isWarning, [false, false, false, true, false]);
 });
