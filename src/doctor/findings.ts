@@ -160,8 +160,8 @@ const WARNINGS = {
     title: (count) => `Job queues or locks in ${tables(count)}`,
     consequence: "Two nodes can claim the same job or take the same lock, so work can run twice.",
     remedy: () =>
-      "Run workers and schedulers on one node at a time with `marmot lock --name NAME -- COMMAND`, adding --with-lease for a " +
-      "site, or give each node its own queue with --exclude TABLE.",
+      "Run workers and schedulers on one node at a time with `marmot lock --name NAME -- COMMAND`, adding " +
+      "--with-lease for a site, or give each node its own queue with --exclude TABLE.",
   },
   proxy_settings: {
     title: (count) => `The proxy runs without ${formatCount(count, "recommended setting")}`,

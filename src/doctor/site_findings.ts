@@ -1,5 +1,6 @@
 /** Merges the findings of a site's databases, so that each cause and each remedy is shown once. */
 import { FAULT_ADVICE } from "../core/fault_codes.ts";
+import { formatCommand } from "../core/format.ts";
 import { buildFindings, type Finding, type FindingItem, type Findings, listFindingKinds } from "./findings.ts";
 
 const DATABASE_FAULTS = [
@@ -30,7 +31,12 @@ export interface DatabaseFindings extends Pick<Findings, "excluded"> {
 /** Findings of one kind stay apart if each database needs its own command. */
 export function mergeFindings(databases: readonly DatabaseFindings[]): Findings {
   const all = databases.flatMap(({ findings, ...database }) => findings.map((finding) => ({ ...database, finding })));
-  const groups = Map.groupBy(all, ({ finding: { kind, remedy } }) => SITE_WIDE.includes(kind) ? kind : kind + remedy);
+  // A lock covers the whole site, whichever of its databases the command names.
+  const groups = Map.groupBy(
+    all,
+    ({ db, finding: { kind, remedy } }) =>
+      SITE_WIDE.includes(kind) ? kind : kind + remedy.replaceAll(formatCommand("lock", db), ""),
+  );
   const findings = [...groups.values()].flatMap((group) => {
     const { db, finding: { kind, remedy } } = group[0]!;
     const items = group.flatMap(({ label, finding }) => labelItems(finding, label));

@@ -40,7 +40,7 @@ test("the common remedies run as shown, and clear their faults", async ({ a, b, 
   assert.match(await ask(a, "schema"), /^The schema is replicated/);
 
   // An error of a command that has a store, but no database.
-  await run(`marmot snapshot ${a.path} --store 'my store'`);
+  await run(`mkdir 'my store'; marmot snapshot ${a.path} --store 'my store'`);
   const missing = await run("marmot restore --store 'my store' --snapshot missing --to new.db 2>&1 || true");
   const [snapshot] = (await follow(missing, /marmot snapshots [^`]+/)).split(" ");
   assert.match(await run(`marmot restore --store 'my store' --snapshot ${snapshot} --to new.db`), /^Restored/);
