@@ -39,7 +39,7 @@ export async function monitorRedundancy(
     awaySince = new Map(away.map((server) => [server, awaySince.get(server) ?? clock.now()]));
     const lost = away.filter((server) => clock.now() - awaySince.get(server)! >= MIN_AWAY_MS);
     if (lost.length > 0) {
-      const names = lost.map((server) => nodes.find((node) => node.server === server)?.name ?? server);
+      const names = lost.map((server) => nameBroker(server, replicas, nodes));
       offline.raise(describeLoss(names.sort(), replicas.length), {}, "broker_offline");
     } else if (offline.reason !== undefined) {
       offline.clear();
@@ -100,6 +100,19 @@ export function judgeRedundancy(
     }
   }
   return answer(true, `any one machine can be lost, because ${complete} are complete and ${quorum} are enough`);
+}
+
+/** Names a broker after its node. If every node has another embedded broker, its node has left or was forgotten. */
+export function nameBroker(
+  server: string,
+  replicas: readonly StreamReplica[],
+  nodes: readonly Pick<NodeReport, "name" | "server" | "device">[],
+): string {
+  const host = nodes.find((node) => node.server === server);
+  if (host !== undefined) return host.name;
+  const servers = nodes.filter(({ device }) => !device);
+  const hasLeft = servers.length > 0 && servers.every((node) => replicas.some((one) => one.server === node.server));
+  return hasLeft ? `${server}, whose node has left` : server;
 }
 
 function describeLoss(names: readonly string[], total: number): string {

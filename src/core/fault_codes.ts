@@ -142,7 +142,8 @@ export const FAULT_WARNINGS = {
     consequence: "Replication, the backup and a site's writes continue only while most brokers are reachable.",
     remedy: (command) =>
       "Start it or repair the network, and stop no other machine meanwhile. If it is lost, see " +
-      `docs/operate/machines.md. To list the brokers: ${command("nodes")}`,
+      "docs/operate/machines.md. If its node has left, add a machine. " +
+      `To list the brokers: ${command("nodes")}`,
     sparesData: true,
   },
   single_broker: {

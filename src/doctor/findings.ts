@@ -159,9 +159,9 @@ const WARNINGS = {
   queue_tables: {
     title: (count) => `Job queues or locks in ${tables(count)}`,
     consequence: "Two nodes can claim the same job or take the same lock, so work can run twice.",
-    remedy: () =>
-      "Run workers and schedulers on one node at a time with `marmot lock --name NAME -- COMMAND`, adding " +
-      "--with-lease for a site, or give each node its own queue with --exclude TABLE.",
+    remedy: (command) =>
+      "Give each node its own queue with --exclude TABLE. Or run workers and schedulers on one node at a time, adding " +
+      `--with-lease for a site: ${command("lock")} --name NAME -- COMMAND`,
   },
   proxy_settings: {
     title: (count) => `The proxy runs without ${formatCount(count, "recommended setting")}`,
@@ -182,8 +182,9 @@ const WARNINGS = {
   unleased_writes: {
     title: () => "The database is also written without the write lease",
     consequence: "Background threads, jobs and read requests that write can still conflict with other nodes.",
-    remedy: () =>
-      "Run cron jobs and migrations with `marmot lock -- COMMAND`. For a worker, add --name NAME --with-lease.",
+    remedy: (command) =>
+      "Run cron jobs and migrations under the lease, adding --name NAME --with-lease for a worker: " +
+      `${command("lock")} -- COMMAND`,
   },
   application_functions: {
     title: (count) => `Triggers or indexes need the application in ${tables(count)}`,
@@ -250,7 +251,9 @@ const WARNINGS = {
   no_backup: {
     title: () => "No continuous backup",
     consequence: "Replication also copies mistakes, such as a wrong DELETE, to every node.",
-    remedy: () => "Start at least one node with --store, followed by a directory or an S3, SFTP or WebDAV address.",
+    remedy: (command) =>
+      "Restart each node with its usual command and --store, followed by the same directory or S3, SFTP or WebDAV " +
+      `address. Then test the backup: ${command("verify")} --restore`,
   },
 } as const satisfies Record<string, FindingAdvice>;
 

@@ -7,6 +7,7 @@ import { describeEvent } from "../core/events.ts";
 import { formatCommand } from "../core/format.ts";
 import { msSince } from "../core/problems.ts";
 import { retry, type RetryPolicy } from "../core/retry.ts";
+import { completeCommands } from "../core/suggested_commands.ts";
 import { addFindings, DEFAULT_SETTINGS, type ExaminedStatus, readSchemaKey } from "../doctor/examine.ts";
 import type { Node } from "../node/node.ts";
 import { readFreeBytes } from "../runtime/free_space.ts";
@@ -154,7 +155,9 @@ async function collectState(
     backup,
     snapshots: snapshots.slice(-MAX_SNAPSHOTS).reverse(),
     conflicts,
-    events: report.events?.map((count) => ({ ...count, description: describeEvent(count.event) })) ?? [],
+    events:
+      report.events?.map((count) => ({ ...count, description: completeCommands(describeEvent(count.event), node) })) ??
+        [],
   };
   return { state, facts: { report, pendingSeconds, nodes: nodesCurrent ? nodes : [], quorum, backup } };
 }

@@ -44,8 +44,11 @@ function listSiteConcerns(facts: Facts, others: readonly OtherDatabase[]): Conce
     own.some((one) =>
       one.id === id && one.level === level && (affects.includes("machine") || `${one.items}` === `${items}`)
     );
+  // Each database polls the nodes at its own time, so another one can still list a node that was just forgotten.
+  const members = new Set(facts.nodes.map(({ id, mainNode = id }) => mainNode));
+  const isMember = ({ mainNode }: ShownNode) => mainNode === undefined || members.size === 0 || members.has(mainNode);
   const added = others.flatMap(({ name, facts }) =>
-    listConcerns(facts).filter((concern) => !isRepeated(concern))
+    listConcerns({ ...facts, nodes: facts.nodes.filter(isMember) }).filter((concern) => !isRepeated(concern))
       .map((concern) => ({ ...concern, id: `${name}/${concern.id}`, title: `${name}: ${concern.title}` }))
   );
   return [...own, ...added];

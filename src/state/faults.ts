@@ -10,6 +10,7 @@ import { completeCommands } from "../core/suggested_commands.ts";
 import { findFullDisk } from "./full_disk.ts";
 import { readProxyReport } from "./proxy_report_file.ts";
 import { listSetAside } from "./set_aside.ts";
+import { readSite } from "./site_file.ts";
 import { readVerifyFile } from "./verify_report.ts";
 
 /** No field may contain a running age, because a changed list is sent over links that can be metered. */
@@ -44,7 +45,7 @@ export function listFaults(place: NodePlace, source: FaultSource): Fault[] {
   const { problems, mayBeOffline } = source;
   const found: Detected[] = [];
   const add = (code: FaultCode, cause: string | undefined, details?: Partial<Detected>) => {
-    if (cause !== undefined) found.push({ code, cause: completeCommands(cause, place), ...details });
+    if (cause !== undefined) found.push({ code, cause, ...details });
   };
   const covered = new Set(mayBeOffline ? listOutageProblems(problems ?? []) : []);
   add("disk_full", findFullDisk(place));
@@ -67,11 +68,18 @@ export function listFaults(place: NodePlace, source: FaultSource): Fault[] {
       add("verification_unanswered", `${name} was running, but did not answer the last verification`);
     }
   }
-  return found.sort((a, b) => CODES.indexOf(a.code) - CODES.indexOf(b.code)).map(({ remedy, ...fault }) => ({
+  return found.sort((a, b) => CODES.indexOf(a.code) - CODES.indexOf(b.code)).map((one) => advise(one, place));
+}
+
+function advise({ remedy, ...fault }: Detected, place: NodePlace): Fault {
+  // A site's databases share their broker, so they all report its faults in the same words.
+  const dbPath = fault.subject === "broker" ? readSite(place.dbPath).main : place.dbPath;
+  return {
     ...fault,
+    cause: completeCommands(fault.cause, { dbPath }),
     severity: fault.code in FAULT_ERRORS ? "error" : "warning",
-    remedy: (remedy ?? FAULT_ADVICE[fault.code].remedy)((name) => formatCommand(name, place.dbPath)),
-  }));
+    remedy: (remedy ?? FAULT_ADVICE[fault.code].remedy)((name) => formatCommand(name, dbPath)),
+  };
 }
 
 /** Returns undefined if the general remedy applies. */

@@ -707,7 +707,7 @@ function formatConsistencyLines(report: StatusReport): string[] {
     const found = differences === 0
       ? `identical on ${where}`
       : `${differences} differ (run ${formatCommand("verify", report.db)} to list them)`;
-    lines.push(`compared   ${rows} rows at ${finished}: ${found}`);
+    lines.push(`compared   ${formatCount(rows, "row")} at ${finished}: ${found}`);
   }
   return lines;
 }

@@ -62,6 +62,7 @@ test("a site's dashboard is right while it is healthy, without a quorum, and aft
 
   for (const node of nodes.slice(1)) await node.kill();
   await browser.waitForText("#verdicts", /At risk The brokers/);
+  assert.equal(await browser.evaluate("document.title"), "web1: not replicating · Marmot");
   await browser.evaluate(`document.querySelector("main").remove()`);
   await browser.send("Page.reload");
   await browser.waitForText(NODES, /as last known.*web1 \(this node\)/);

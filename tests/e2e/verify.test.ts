@@ -69,7 +69,7 @@ soakOnly(testWithTwoNodes)(
     assert.deepEqual(await a.app.run("SELECT * FROM page WHERE name IN ('p0100', 'p4000')"), [["p0100", -1]]);
     const readComparisonStatus = async () => {
       const { stdout } = await runProgram([...marmotCommand(), "status", "--db-path", a.path]);
-      return /^compared +\d+ rows at .*: identical on all nodes$/m.exec(stdout)?.[0] ?? assert.fail(stdout);
+      return /^compared +[\d,]+ rows? at .*: identical on all nodes$/m.exec(stdout)?.[0] ?? assert.fail(stdout);
     };
     const before = await readComparisonStatus();
 

@@ -38,7 +38,7 @@ async function enable({ a, nodes, folder }: Cluster): Promise<void> {
   if (mkdirSync(folder.file("store"), { recursive: true }) === undefined) return;
   await a.stop();
   await a.start("--virtual-tables", "--store", folder.file("store"));
-  for (const node of nodes) if (node.marmot !== undefined) await waitForLog(node, /search_mirror/);
+  for (const node of nodes) if (node.marmot !== undefined) await waitForLog(node, /table=search .*code=table_added/);
 }
 
 async function reset(cluster: Cluster): Promise<void> {

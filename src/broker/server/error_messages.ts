@@ -84,7 +84,7 @@ export function translateLogLine(line: ServerLogLine, files: BrokerFiles): Trans
   const isLoopbackRoute = /connect to route.*dial tcp 127\.0\.0\.1:/.test(line.text);
   if (isLoopbackRoute) return { level: "debug", message: "embedded broker reported an error" };
   // Each join reloads the broker, which rejects the logins in progress. A node that stays rejected reports it itself.
-  if (/\bcid:\d+\b.*authentication error/i.test(line.text)) {
+  if (/\bcid:\d+\b.*(authentication error|Problem registering with account.*connection closed)/i.test(line.text)) {
     return { level: "info", message: "embedded broker rejected a login" };
   }
   if (line.level === "error") return { level: "warn", message: "embedded broker reported an error" };

@@ -5,6 +5,7 @@ import { escapeText } from "../../core/format.ts";
 import { redactMessage } from "../../core/redaction.ts";
 import type { Log, LogFields } from "../../core/runtime_interface.ts";
 import { completeLog } from "../../core/suggested_commands.ts";
+import { toApplicationName } from "../../core/table_filter.ts";
 import { createLog } from "../../runtime/logger.ts";
 import { STDERR, STDOUT, writeStdio } from "../../runtime/stdio.ts";
 import { toLabel } from "../../state/site_file.ts";
@@ -64,7 +65,12 @@ export function clearScreen(): void {
 }
 
 function toTextFields(fields: LogFields): LogFields {
-  return typeof fields.database === "string" ? { ...fields, database: toLabel(fields.database) } : fields;
+  const { database, table } = fields;
+  return {
+    ...fields,
+    ...typeof database === "string" && { database: toLabel(database) },
+    ...typeof table === "string" && { table: toApplicationName(table) },
+  };
 }
 
 export function createCommandLog({ config }: EffectiveConfig): Log {

@@ -555,7 +555,7 @@ function databaseLinks({ databases = [] }) {
 
 /** @param {State} state */
 function render(state) {
-  const { report, ready, verdicts } = state;
+  const { report, verdicts } = state;
   nodeTime = Date.parse(state.time);
   // A node that has restarted during an outage knows no others.
   knownNodes = [state.nodes, state.knownNodes].find((nodes) => nodes?.length) ?? knownNodes;
@@ -566,6 +566,8 @@ function render(state) {
   lastContact = { state, time: Date.now() };
   const space = state.freeBytes === undefined ? "" : `, ${formatBytes(state.freeBytes)} of disk space free`;
   const totals = state.totals === undefined || isBrokerDown(state) ? "" : `${state.totals} · `;
+  // A node stays connected to its own broker when the brokers lose their quorum.
+  const ready = state.ready && !isBrokerDown(state);
   showSummary(ready ? "replicating" : "not replicating", ready ? "good" : "bad", totals + report.db + space, verdicts);
 }
 

@@ -49,6 +49,8 @@ test("an outage is normal only for a device", () => {
   const problems = [{ subject: "broker", name: null, reason: "no route", since: "", times: 1, stands: true }] as const;
   const outage = { connected: false, problems, pending: PENDING };
   assert.equal(judge(outage), "Not healthy: broker: no route");
+  const advised = { problems: [{ ...problems[0], reason: "run `marmot cluster take-over`" }] };
+  assert.equal(judge(advised), "Not healthy: broker: run `marmot cluster take-over app.db`");
   const device = { ...outage, mayBeOffline: true };
   assert.equal(judge(device), "Offline: this device has 1 change to publish when it reconnects.");
   assert.match(judge({ ...device, faults: [FULL] }), /^Not healthy: node: no space/);

@@ -4,7 +4,7 @@ import { mkdirSync } from "node:fs";
 import process from "node:process";
 import { test } from "node:test";
 import { UnusedDatabases } from "../../../src/parts/site/unused_databases.ts";
-import { monitorRedundancy } from "../../../src/cluster/broker_redundancy.ts";
+import { monitorRedundancy, nameBroker } from "../../../src/cluster/broker_redundancy.ts";
 import type { StreamReplica } from "../../../src/core/change_stream_interface.ts";
 import { buildFindings, type Observations } from "../../../src/doctor/findings.ts";
 import { mergeFindings } from "../../../src/doctor/site_findings.ts";
@@ -13,6 +13,8 @@ import { ResponseTimes } from "../../../src/parts/proxy/response_times.ts";
 import { systemRuntime } from "../../../src/runtime/system_runtime.ts";
 import { openDatabase } from "../../../src/sqlite/driver/connection.ts";
 import { findDatabase } from "../../../src/state/data_directory.ts";
+import { listFaults } from "../../../src/state/faults.ts";
+import { saveAuxiliaries, saveMain } from "../../../src/state/site_file.ts";
 import { UnlistedDatabases } from "../../../src/parts/site/unlisted_databases.ts";
 import { memoryCluster } from "../../harness/in_process/memory_cluster.ts";
 import { MemoryStream } from "../../harness/doubles/memory_stream.ts";
@@ -55,6 +57,34 @@ test("a broker that stays away is reported until it returns, and one that restar
   assert.deepEqual(seconds.slice(-2), [15, 60], "a node without a broker polls less often while all is well");
   assert.deepEqual(log.entries.filter(({ level }) => level === "warn").map(({ fields }) => fields.reason), [
     "cannot reach c; 2 of 3 brokers remain, so the next loss stops all writes",
+  ]);
+});
+
+test("a broker's node is said to have left only if every remaining node has another broker", () => {
+  const replicas = ["a", "b", "c"].map((server) => ({ server, state: "current", isLeader: false }) as const);
+  const hosts = [{ name: "web1", server: "a" }, { name: "web2", server: "b" }];
+  assert.equal(nameBroker("b", replicas, hosts), "web2");
+  assert.equal(nameBroker("c", replicas, [...hosts, { name: "till", device: true }]), "c, whose node has left");
+  assert.equal(nameBroker("c", replicas, [...hosts, { name: "web3" }]), "c");
+  assert.equal(nameBroker("c", replicas, []), "c");
+});
+
+test("a site's databases report a fault of their broker in the same words, with the main database", async () => {
+  await using folder = await tempFolder();
+  const [main, queue] = [folder.file("app.db"), folder.file("queue.db")];
+  for (const path of [main, queue]) {
+    execute(path, "CREATE TABLE t(id)");
+    mkdirSync(`${path}-marmot`);
+  }
+  saveAuxiliaries(main, [{ name: "queue.db", dbPath: queue }]);
+  saveMain(queue, main);
+  const problems = (["broker", "node"] as const).map((subject) => (
+    { subject, name: null, reason: "see `marmot nodes`", since: "", times: 1, stands: true }
+  ));
+  const faults = listFaults(findDatabase(queue, false), { problems, parked: [] });
+  assert.deepEqual(faults.map(({ subject, cause }) => [subject, cause]), [
+    ["node", `see \`marmot nodes ${queue}\``],
+    ["broker", `see \`marmot nodes ${main}\``],
   ]);
 });
 

@@ -121,6 +121,22 @@ test("a forgotten broker is replaced, but an external one is brought back", () =
   assertAnswers({ quorum, nodes: listNodes(external, external) }, "Yes | No | Bring back 1 broker");
 });
 
+test("another database's older list of the nodes does not bring a forgotten node back", () => {
+  const quorum = quorumOf("current", "current", "current");
+  const main: Facts = { report: REPORT, pendingSeconds: 1, nodes: listNodes({}, {}, {}), quorum, backup: BACKUP };
+  const listTitles = (mainNode: string) => {
+    const nodes = listNodes({ mainNode: "1" }, { mainNode: "2" }, { mainNode, state: "silent", server: undefined });
+    return decideVerdicts(main, [{ name: "uploads", facts: { ...main, nodes } }]).concerns.map(({ title }) => title);
+  };
+  assert.deepEqual(listTitles("3"), ["uploads: web3 is not responding"]);
+  assert.deepEqual(listTitles("forgotten"), []);
+});
+
+test("the advice to set up a backup ends with the command that tests it", () => {
+  const { answer, command } = decide({ report: { doctor: buildFindings({ no_backup: [{}] }, DB) } }).verdicts.action;
+  assert.deepEqual([answer, command], ["Set up a backup", `marmot verify '${DB}' --restore`]);
+});
+
 test("a broker whose name the leader does not know is not taken for a forgotten one", () => {
   const unnamed = { server: "Server name unknown at this time (peerID: x)", state: "away", isLeader: false } as const;
   const quorum = findWeakestQuorum([[...listReplicas("current", "current"), unnamed]]);
@@ -290,7 +306,7 @@ test("the parser accepts the command of every fault, finding and concern, and fi
     { report: { doctor: buildFindings(Object.fromEntries(kinds.map((kind) => [kind, [{ table: "t" }]])), DB) } },
     { report: { connected: false, doctor: undefined, conflicts: { all: 1, sameId: 0, unresolved: 1 } }, backup: null },
     {
-      report: { silentMs: 61_000, migration: { node: "2", phase: "blocked" } },
+      report: { silentMs: 61_000, migration: { node: "2", phase: "blocked", bytes: 0, totalBytes: 0 } },
       pendingSeconds: 11,
       nodes: [],
       quorum: null,
