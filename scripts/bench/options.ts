@@ -14,7 +14,8 @@ const USAGE = `Usage: deno task bench [options]
 Runs applications, nodes and brokers on this machine. Prints tables, including the range across rounds and unrelated CPU
 load, and writes the results as JSON. Needs Linux and Python 3, and fetches nats-server if necessary. "site" also
 needs wrk and dqlite-demo. "scaling" needs root, and installs Wagtail from PyPI. "memory" needs root and sqlite3.
-"distance" needs root and iproute2. "device" and "fleet" also need e2fsprogs, and "fleet" about 10 GB of memory. "large" needs sqlite3.
+"distance" needs root, iproute2 and etcd. "device" and "fleet" need root, iproute2 and e2fsprogs, and "fleet" about
+10 GB of memory. "large" needs sqlite3.
 
 Options (those marked with ... can be repeated):
   --scenario NAME...         run this scenario, or those whose names contain NAME (default: the published ones)

@@ -96,9 +96,15 @@ const TABLES: Readonly<Record<string, Table>> = {
     scenario: "distance",
     heading: "Round trip",
     columns: [
-      figureColumn("Measured", "roundTrip"),
-      spreadColumn("Write, one client", "consecutiveP50"),
-      spreadColumn("Read", "readP50"),
+      ...figures({
+        roundTrip: "Measured",
+        bestTrips: "Best node",
+        worstTrips: "Worst node",
+        occasionalTrips: "Occasional",
+        visitorTrips: "Twelve visitors",
+        visitorRate: "Their rate",
+        readP50: "Read",
+      }),
     ],
   },
   runtimes: {

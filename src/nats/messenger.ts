@@ -17,13 +17,16 @@ export function createMessenger(link: NatsLink, streamPrefix: string): Messenger
       const { options, protocol: { transport } } = connection as NatsConnectionImpl;
       return !LOOPBACK.test(connection.getServer()) && !options.tls && !transport.isEncrypted();
     },
+    get server() {
+      return connection.info?.cluster === undefined ? undefined : connection.info.server_name;
+    },
     get localServer() {
       const { info, protocol: { transport } } = connection as NatsConnectionImpl;
       // The address of the node's own gateway stands for a direct connection to its broker. See gateway_bypass.ts.
       const { socket } = transport as { socket?: Socket };
       const isLocal = LOOPBACK.test(`${socket?.remoteAddress}:${socket?.remotePort}`) &&
         socket?.remotePort === info?.port;
-      return isLocal && info?.cluster !== undefined ? info.server_name : undefined;
+      return isLocal ? this.server : undefined;
     },
     get maxPayload() {
       return link.maxPayload;

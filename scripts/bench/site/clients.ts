@@ -17,11 +17,15 @@ export interface Site {
   /** The address for each port, if it is not on loopback. */
   readonly hosts?: readonly string[];
   readonly method: "GET" | "POST" | "PUT";
+  readonly path?: string;
+  /** The body of a write. */
+  readonly body?: string;
 }
 
 /** Sends a request to the node whose turn it is. Returns its duration in milliseconds. */
-export async function timeRequest({ ports, hosts, method }: Site, turn: number, path = "/issue"): Promise<number> {
-  const options = { method, body: method === "GET" ? null : "x", signal: AbortSignal.timeout(TIMEOUT_MS) };
+export async function timeRequest(site: Site, turn: number, path = site.path ?? "/issue"): Promise<number> {
+  const { ports, hosts, method } = site;
+  const options = { method, body: method === "GET" ? null : site.body ?? "x", signal: AbortSignal.timeout(TIMEOUT_MS) };
   const start = performance.now();
   const index = turn % ports.length;
   const response = await fetch(`http://${hosts?.[index] ?? "127.0.0.1"}:${ports[index]}${path}`, options);

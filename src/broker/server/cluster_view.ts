@@ -6,6 +6,7 @@ import { createFileAuthenticator } from "../../nats/credentials.ts";
 import { classifyConnectError } from "../../nats/errors.ts";
 import { connectTransport, LOCAL_REQUEST_OPTIONS } from "../../nats/transport.ts";
 import type { NatsTls } from "../../nats/options.ts";
+import { parseRoundTrips, type RoundTrips } from "./distances.ts";
 import type { ClusterOptions, HostPort } from "./server_config.ts";
 import { readServerInfo } from "./server_info.ts";
 
@@ -89,7 +90,9 @@ const metaGroupSchema = v.object({
 });
 const routesSchema = v.object({
   server: v.object({ name: v.string() }),
-  data: v.object({ routes: v.optional(v.array(v.object({ remote_name: v.string() })), []) }),
+  data: v.object({
+    routes: v.optional(v.array(v.object({ remote_name: v.string(), rtt: v.optional(v.string()) })), []),
+  }),
 });
 const removalSchema = v.object({ error: v.optional(v.object({ description: v.string() })) });
 type JszResponse = v.InferOutput<typeof jszResponseSchema>;
@@ -263,6 +266,17 @@ export class ClusterInspector {
     const active = Object.entries(group.peers).filter(([, peer]) => RECENT_PATTERN.test(peer.last_seen ?? ""));
     if (group.leader === group.id) return 1 + active.length >= group.quorum_needed ? "leader" : "unknown";
     return active.some(([id]) => id === group.leader) ? "follower" : "unknown";
+  }
+
+  /** Returns the queried broker's round trips, without causing traffic between brokers. */
+  async fetchRoundTrips(): Promise<RoundTrips> {
+    return parseRoundTrips((await this.#requestOne("ROUTEZ", routesSchema, {})).data.routes);
+  }
+
+  /** Returns the round trips of every running broker. */
+  async fetchDistances(): Promise<Map<string, RoundTrips>> {
+    const responses = await this.#requestAll("ROUTEZ", routesSchema, {});
+    return new Map(responses.map(({ server, data }) => [server.name, parseRoundTrips(data.routes)]));
   }
 
   /** Returns the configuration of every stream replica on the running brokers. */

@@ -1,6 +1,7 @@
 /**
  * Keeps all leaders of an unsharded cluster on one broker, so that the loss of any other causes no election. Streams
- * follow the metadata leader, which follows the write lease once that has settled on a node.
+ * follow the metadata leader, which follows the write lease once that has settled on a node. Across
+ * regions, it also follows the visitors' writes; see write_demand.ts.
  */
 import type { Pulse } from "../../wire/lease_pulse.ts";
 import type { ClusterView, LeaderTransfer } from "./cluster_view.ts";

@@ -2,11 +2,17 @@
  * Handles the revocation of this node's lease. From the commit that applies it until the ticket is settled, the node
  * publishes and applies nothing. Both facts are in the database, so a crash or a resync cannot skip the rewind.
  */
+import { assertInvariant } from "../../core/errors.ts";
 import type { Condition } from "../../core/problems.ts";
 import { transaction } from "../../sqlite/driver/connection.ts";
 import { schemaVersion } from "../../sqlite/catalog/introspect.ts";
 import { readGaps } from "../../sqlite/metadata/capture_gaps.ts";
-import { readSettledTicket, writeSettledTicket } from "../../sqlite/metadata/rewind_state.ts";
+import {
+  readIdleRecord,
+  readSettledTicket,
+  writeIdleRecord,
+  writeSettledTicket,
+} from "../../sqlite/metadata/rewind_state.ts";
 import { listOpenTickets } from "../../wire/lease_records.ts";
 import type { Components } from "./components.ts";
 
@@ -21,6 +27,8 @@ export interface FenceOptions
 export class Fence {
   /** No ticket up to this one has unconfirmed writes, and none may admit more work. */
   settledTicket = 0;
+  /** True while the database records that no work has run since the last confirmation, even under an open ticket. */
+  isIdle = false;
   private readonly rewinding: Condition;
 
   constructor(private readonly options: FenceOptions) {
@@ -32,11 +40,12 @@ export class Fence {
   load(): boolean {
     const { db, engine } = this.options;
     this.settledTicket = readSettledTicket(db);
+    this.isIdle = readIdleRecord(db, engine.nodeId);
     // Work is admitted only after its grant has been committed, so that commit records that it may have run.
     const [holder] = listOpenTickets(engine.applier.getAcceptanceState(0));
     const wasHolder = holder?.origin === engine.nodeId && holder.ticket > this.settledTicket;
     const isWithoutWork = engine.applier.getLastAccepted(0, engine.nodeId)?.lease?.withoutWork !== undefined;
-    return (wasHolder || this.isFenced) && !isWithoutWork;
+    return (wasHolder || this.isFenced) && !isWithoutWork && !this.isIdle;
   }
 
   /** This node's latest revoked ticket as of the cursor, or 0. */
@@ -58,6 +67,14 @@ export class Fence {
     const { db, inCommitWindow } = this.options;
     inCommitWindow(() => transaction(db, "IMMEDIATE", () => writeSettledTicket(db, ticket)));
     this.settledTicket = ticket;
+  }
+
+  /** Work may be admitted only after the record has been cleared. Throws if the database is locked. */
+  recordIdle(isIdle: boolean): void {
+    const { db, engine, lease, inCommitWindow } = this.options;
+    assertInvariant(!isIdle || !lease.mayHaveUnconfirmed, "no idle record precedes a confirmation");
+    inCommitWindow(() => transaction(db, "IMMEDIATE", () => writeIdleRecord(db, engine.nodeId, isIdle)));
+    this.isIdle = isIdle;
   }
 
   /** Resumes or rewinds a fenced node. Returns the time until the next call is due, in milliseconds. */

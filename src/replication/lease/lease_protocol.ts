@@ -32,6 +32,7 @@ import { ConsecutiveIds, type ConsecutiveIdsOptions } from "./consecutive_ids.ts
 import type { LeaseMigrations } from "./context.ts";
 import { Fence, type FenceOptions } from "./fence.ts";
 import { HolderLiveness, type HolderLivenessOptions } from "./holder_liveness.ts";
+import { IdleTicket } from "./idle_ticket.ts";
 import { type LateCommitOptions, LateCommits } from "./late_commits.ts";
 import { LeasedBatches } from "./leased_batches.ts";
 import { EXCLUSIVE_TIMEOUT_MS, MAX_LEASED_MESSAGE_BYTES } from "./liveness.ts";
@@ -41,7 +42,7 @@ import { Offers } from "./offers.ts";
 import { ReadConflicts } from "./read_conflicts.ts";
 import { ReadWaiters } from "./read_waiters.ts";
 import { SchemaHandover } from "./schema_handover.ts";
-import { computeAuxiliaryPolicy, computeMainPolicy, decideTicket, LINGER_MS, type TicketPolicy } from "./ticket.ts";
+import { computeAuxiliaryPolicy, computeMainPolicy, decideTicket, type TicketPolicy } from "./ticket.ts";
 import { Turn } from "./turn.ts";
 import { type WriteFault, WriteFaults } from "./write_faults.ts";
 import { type ConfirmationRequest, isCommand, type LeaseSession } from "./write_lease.ts";
@@ -83,6 +84,7 @@ export class LeaseProtocol implements LeaseSession {
   private readonly schemaHandover: SchemaHandover;
   private readonly consecutiveIds: ConsecutiveIds;
   private readonly offers: Offers;
+  private readonly idleTicket: IdleTicket;
   private readonly liveness: HolderLiveness;
   private readonly faults: WriteFaults;
   /** The open tickets in the received view, as of the last step. */
@@ -129,6 +131,7 @@ export class LeaseProtocol implements LeaseSession {
     this.confirmations = new Confirmations({ ...options, clock: options.runtime.clock }, () => {
       if (this.intent?.use !== "exclusive") options.problems.recordEvent("requestChangedSchema");
     });
+    this.idleTicket = new IdleTicket(options, this.fence, this.confirmations);
     this.batches = new LeasedBatches(options.engine, options.nonce, this.confirmations, () => this.received);
     this.readConflicts = new ReadConflicts(options.db, options.engine, () => options.lease.site.readGuard);
     this.reads = new ReadWaiters({ ...options, isRewinding: () => this.isRewinding });
@@ -162,6 +165,7 @@ export class LeaseProtocol implements LeaseSession {
     this.confirmations.reject(this.closed, ["leased", "unleased", "barrier"]);
     this.reads.close();
     this.liveness.close();
+    this.offers.home.connect(undefined);
     for (const listener of lease.behindListeners) listener();
   }
 
@@ -170,6 +174,19 @@ export class LeaseProtocol implements LeaseSession {
     const { engine, lease } = this.options;
     const use = this.intent?.use ?? engine.applier.getLastAccepted(0, engine.nodeId)?.lease?.use;
     return use != null && lease.running.size === lease.ending.size;
+  }
+
+  get isIdle(): boolean {
+    return this.fence.isIdle;
+  }
+
+  /** True if the ticket must be released before the next batch. */
+  private get isReleaseDue(): boolean {
+    const { intent, options: { link, engine: { publishers: [publisher] } } } = this;
+    if (!this.idleTicket.hasUnleasedRows || publisher?.kind !== "ready") return false;
+    // The next step derives the intent of a new epoch.
+    const mayHaveTicket = intent?.epoch !== publisher.epoch || intent!.use !== null;
+    return mayHaveTicket && this.isInUse && link.isConnected && link.subscribers[0]!.isReceiving;
   }
 
   get cluster(): string {
@@ -207,7 +224,7 @@ export class LeaseProtocol implements LeaseSession {
     if (lease.session !== this || lease.running.size > 0) return false;
     if (!this.reads.isEmpty || lease.isStopping && this.isInUse) return true;
     const isGranted = lease.waiters.size > 0 && listOpenTickets(this.received)[0]?.origin === engine.nodeId;
-    return isGranted && !this.hasOnlyAcknowledgements;
+    return isGranted && (this.isIdle || !this.hasOnlyAcknowledgements);
   }
 
   /**
@@ -246,9 +263,10 @@ export class LeaseProtocol implements LeaseSession {
     return this.confirmations.hasLeased;
   }
 
-  /** Call it before publishing. Returns false if the next batch must wait for a read that may have committed. */
+  /** Call it before publishing. Returns false if the next batch must wait for a release, or for a read's commit. */
   admitBatch(): boolean {
     const { lease, engine: { capture, publishers } } = this.options;
+    if (this.isReleaseDue) return false;
     const guard = lease.site.readGuard;
     if (guard === undefined || (capture.isBetweenBatches(0) && !capture.hasUnread(0))) return true;
     return guard.admitBatch(
@@ -362,7 +380,7 @@ export class LeaseProtocol implements LeaseSession {
     );
     this.rejectOnStandby(now);
     if (this.fence.isFenced) return Math.min(delayMs, this.fence.step());
-    return Math.min(delayMs, this.advance(now), this.recordIdleTicket(now), this.consecutiveIds.step(now, this.turn));
+    return Math.min(delayMs, this.advance(now), this.consecutiveIds.step(now, this.turn), this.stepIdleTicket(now));
   }
 
   /** True if a migration needs the protocol, which otherwise rests in a cluster that runs no leased work. */
@@ -440,9 +458,11 @@ export class LeaseProtocol implements LeaseSession {
     const isReleasing = this.intent?.use === null ||
       (turn !== undefined && (turn.revokedInEpoch !== undefined || !turn.mayKeepLease(now)));
     const { site, waiters, running } = this.options.lease;
-    const fault = turn !== undefined || waiters.size > 0 ? site.findFault(now) : undefined;
+    const fault = turn !== undefined || waiters.size > 0 || offers.home.wantsLease(now)
+      ? site.findFault(now)
+      : undefined;
     this.isLockedByCommand = fault === "locked" && running.values().some(isCommand);
-    const delayMs = offers.step(now, { queue, isBlocked, allowsForwarding, isReleasing, fault });
+    const delayMs = offers.step(now, { queue, isBlocked, allowsForwarding, isReleasing, fault, isIdle: this.isIdle });
     turn?.observeContention(offers.contendedSince);
     return delayMs;
   }
@@ -527,6 +547,7 @@ export class LeaseProtocol implements LeaseSession {
 
   private admitWaiters(now: number, intent: Intent): void {
     const { lease, engine } = this.options;
+    this.idleTicket.observeWaiters();
     const turn = lease.waiters.size === 0 || lease.site.isUnproven ? undefined : this.findOpenTurn(intent);
     if (turn === undefined || this.obstacles.isBlocked || turn.getPhase(now, this.fence.settledTicket) === "over") {
       return;
@@ -547,12 +568,16 @@ export class LeaseProtocol implements LeaseSession {
       if (isCommand(waiter) && intent.use === "request") continue;
       // A grant can arrive long after its request. The application must not start just before it has to stop.
       if (waiter.use === "exclusive" && remainingMs < EXCLUSIVE_TIMEOUT_MS / 2) continue;
+      // A forwarded request has just come through another broker.
+      if (this.idleTicket.mayBeCutOff && waiter.ticket === undefined) continue;
+      if (this.isIdle) this.fence.recordIdle(false);
       if (!this.consecutiveIds.prepareWork()) return;
       if (!lease.mayHaveUnconfirmed) this.admittedVersion = engine.installed.version;
       this.assertGrantApplied();
       this.confirmations.recordAdmission();
       lease.admit(waiter, engine.installed.version);
       turn.recordAdmission(now);
+      this.offers.recordAdmission(waiter, intent.use);
     }
   }
 
@@ -560,6 +585,7 @@ export class LeaseProtocol implements LeaseSession {
     const { engine: { applier, nodeId, publishers: [publisher] } } = this.options;
     const [holder] = listOpenTickets(applier.getAcceptanceState(0));
     assertInvariant(holder?.origin === nodeId && !this.fence.isFenced, "work is admitted only under an applied grant");
+    assertInvariant(!this.isIdle, "no work is admitted under an idle record");
     const [applied, release] = [applier.getLastAccepted(0, nodeId)!, this.lastRelease];
     const isReleasing = release !== undefined && release.epoch === publisher!.epoch && release.number > applied.number;
     assertInvariant(!isReleasing, "no work is admitted while a release is in flight");
@@ -576,23 +602,27 @@ export class LeaseProtocol implements LeaseSession {
   }
 
   private request(now: number, use: LeaseUse): void {
-    if (this.intent?.use === null) this.offers.recordRequest(now);
-    const { waiters, mayHaveUnconfirmed } = this.options.lease;
-    const isWithoutWork = this.intent?.use === null && waiters.size === 0 && !mayHaveUnconfirmed;
+    if (this.intent?.use === null) this.offers.recordRequest(now, use);
+    const { waiters, mayHaveUnconfirmed, site } = this.options.lease;
+    const isWithoutWork = this.intent?.use === null && waiters.size === 0 && !mayHaveUnconfirmed &&
+      site.needsLeaseToMigrate;
+    this.idleTicket.recordRequest();
     this.intent = { ...this.send({ kind: "request", use }, isWithoutWork), use, isWithoutWork };
   }
 
   /** Requests or releases the lease as the local work requires. Returns the time until the next call is due. */
   private updateTicket(now: number, intent: Intent): number {
     const { running, isStopping, site } = this.options.lease;
-    const isMigrating = site.listMigrations().some(({ needsLease }) => needsLease);
+    const phase = this.findOpenTurn(intent)?.getPhase(now, this.fence.settledTicket) ?? "pending";
+    const isWantedAtHome = this.offers.wantsLease && phase === "pending" && this.isIdle &&
+      !this.idleTicket.hasUnleasedRows;
     const decision = decideTicket({
       use: intent.use,
-      phase: this.findOpenTurn(intent)?.getPhase(now, this.fence.settledTicket) ?? "pending",
-      running: [...Array.from(running, ({ use }) => use), ...isMigrating ? ["command" as const] : []],
+      phase,
+      running: [...Array.from(running, ({ use }) => use), ...site.needsLeaseToMigrate ? ["command" as const] : []],
       waiting: this.obstacles.isBlocked || (!site.isAuxiliary && this.hasMigration)
         ? []
-        : this.offers.listClaimants().map(({ use }) => use),
+        : [...this.offers.listClaimants().map(({ use }) => use), ...isWantedAtHome ? ["request" as const] : []],
       areWritesSent: this.confirmations.areLeasedWritesSent,
       isStopping,
     }, this.computePolicy(now));
@@ -606,12 +636,18 @@ export class LeaseProtocol implements LeaseSession {
   private computePolicy(now: number): TicketPolicy {
     const { site, ownWorkAt, waiters } = this.options.lease;
     if (this.intent?.isWithoutWork) return { lingerMs: 0, needsRequest: waiters.size > 0 };
+    if (this.idleTicket.hasUnleasedRows) return { lingerMs: 0, needsRequest: false };
     if (site.isAuxiliary) return computeAuxiliaryPolicy(site);
+    if (this.idleTicket.mayBeCutOff && this.offers.listClaimants().length > 0) {
+      return { lingerMs: 0, needsRequest: true };
+    }
     return computeMainPolicy({
       isRepeated: this.turn?.isRepeated ?? false,
       isOffering: this.offers.isOffering,
       idleMs: now - (this.turn?.lastBusyAt ?? now),
       ownIdleMs: now - ownWorkAt,
+      stayMs: this.offers.home.getStayMs(now),
+      hasIdleRecord: this.isIdle,
     });
   }
 
@@ -628,16 +664,11 @@ export class LeaseProtocol implements LeaseSession {
     return Infinity;
   }
 
-  /**
-   * Records that an idle holder which cannot release the lease has no unconfirmed writes. Otherwise a restart during the
-   * outage would rewind everything that the application has since written without the lease.
-   */
-  private recordIdleTicket(now: number): number {
-    const { turn, options: { lease, link } } = this;
-    if (turn === undefined || lease.mayHaveUnconfirmed || turn.ticket <= this.fence.settledTicket) return Infinity;
-    if (link.isConnected) return Infinity;
-    const remainingMs = turn.lastBusyAt + LINGER_MS - now;
-    if (remainingMs <= 0) this.fence.settle(turn.ticket);
-    return remainingMs > 0 ? remainingMs : Infinity;
+  /** Returns the time until the next call is due. Throws if the database is locked. */
+  private stepIdleTicket(now: number): number {
+    const { turn, offers, idleTicket, options: { lease: { site } } } = this;
+    const keptTurn = this.intent?.use == null ? undefined : turn;
+    const isNeeded = keptTurn === undefined ? offers.wantsLease : site.isKeptIdle || offers.home.getStayMs(now) > 0;
+    return Math.min(idleTicket.settleIfOffline(now, turn), isNeeded ? idleTicket.record(now, keptTurn) : Infinity);
   }
 }

@@ -22,6 +22,8 @@ export interface Announcement {
   readonly address?: string | undefined;
   /** The names of the workers that keep the lease there. */
   readonly workers: readonly string[];
+  /** The holder's broker, while the holder keeps the lease without work. Since version 0.14. */
+  readonly idleAt?: string | undefined;
 }
 
 interface Entry {
@@ -34,8 +36,11 @@ interface Entry {
 export class Mailboxes implements Forwarding {
   /** The ticket with which another node holds the lease, while this node could take it too. */
   private followedTicket: number | undefined;
+  /** The same, even while this node could not. */
+  private holderTicket: number | undefined;
   private readonly entries = new Set<Entry>();
   private messenger: Messenger | undefined;
+  private forwardedCount = 0;
   private latest: (Announcement & { readonly receivedAt: number }) | undefined;
 
   /** @param wake runs the lease protocol. With "waiters", that is needed only if work waits for the lease. */
@@ -47,7 +52,28 @@ export class Mailboxes implements Forwarding {
 
   get offer(): Offer | undefined {
     const latest = this.findAnnouncement(OFFER_LIFETIME_MS);
-    return latest?.address === undefined ? undefined : { ticket: latest.ticket, address: latest.address };
+    if (latest?.address === undefined || this.isHolderIdleHere) return undefined;
+    return { ticket: latest.ticket, address: latest.address };
+  }
+
+  /** An idle holder on this node's broker may be cut off together with it, so it must not start this node's request. */
+  get isHolderIdleHere(): boolean {
+    const idleAt = this.findAnnouncement(OFFER_LIFETIME_MS)?.idleAt;
+    return idleAt !== undefined && idleAt === this.messenger?.server;
+  }
+
+  /** The time at which an idle holder counts as missing, unless it announces itself again. */
+  get idleHolderDeadline(): number {
+    const { latest } = this;
+    const isIdle = latest?.idleAt !== undefined && latest.ticket === this.holderTicket;
+    return isIdle ? latest.receivedAt + OFFER_LIFETIME_MS : Infinity;
+  }
+
+  /** Returns the number of requests that this node has forwarded since the previous call. */
+  takeForwardedCount(): number {
+    const count = this.forwardedCount;
+    this.forwardedCount = 0;
+    return count;
   }
 
   /** The workers that run on another node. */
@@ -76,8 +102,9 @@ export class Mailboxes implements Forwarding {
       if (announcement === undefined) return log.debug("ignoring a malformed announcement of the lease's holder");
       // A node that does not know of its revocation yet must not hide its successor.
       if (announcement.ticket < (this.followedTicket ?? 0)) return;
+      const hasBecomeIdle = announcement.idleAt !== undefined && this.latest?.idleAt === undefined;
       this.latest = { ...announcement, receivedAt: this.clock.now() };
-      this.wake("waiters");
+      this.wake(hasBecomeIdle ? "holder" : "waiters");
     });
   }
 
@@ -103,7 +130,8 @@ export class Mailboxes implements Forwarding {
         const { offer } = this;
         const isSent = offer?.ticket === opening.ticket && offer.address === to &&
           this.messenger?.publish(`${to}.in`, data, `${address}.${opening.id}`);
-        if (!isSent) recipient.onUndelivered(opening.id);
+        if (isSent) this.forwardedCount++;
+        else recipient.onUndelivered(opening.id);
       },
       close: () => {
         this.entries.delete(entry);
@@ -113,15 +141,17 @@ export class Mailboxes implements Forwarding {
     };
   }
 
-  followHolder(ticket: number | undefined): void {
-    this.followedTicket = ticket;
+  /** @param ticket the holder's, unless this node is the holder */
+  followHolder(ticket: number | undefined, allowsForwarding: boolean): void {
+    this.holderTicket = ticket;
+    this.followedTicket = allowsForwarding ? ticket : undefined;
   }
 
   private subscribe(entry: Entry): void {
     const { address, recipient } = entry;
     entry.unsubscribe = this.messenger?.subscribe(`${address}.*`, (data, subject) => {
       if (data !== undefined) return recipient.onMessage(data);
-      this.latest = undefined;
+      this.latest &&= { ...this.latest, address: undefined, workers: [] };
       recipient.onUndelivered(Number(subject.slice(address.length + 1)));
     });
   }
@@ -135,10 +165,10 @@ export class Mailboxes implements Forwarding {
 
 function parseAnnouncement(data: Uint8Array): Announcement | undefined {
   try {
-    const { ticket, address, workers } = JSON.parse(new TextDecoder().decode(data));
+    const { ticket, address, workers, idleAt } = JSON.parse(new TextDecoder().decode(data));
     const isValid = Number.isSafeInteger(ticket) && (address === undefined || isAddress(address)) &&
-      Array.isArray(workers) && workers.every((name) => typeof name === "string");
-    return isValid ? { ticket, address, workers } : undefined;
+      Array.isArray(workers) && workers.every((name) => typeof name === "string") && typeof (idleAt ?? "") === "string";
+    return isValid ? { ticket, address, workers, idleAt: idleAt ?? undefined } : undefined;
   } catch {
     return undefined;
   }

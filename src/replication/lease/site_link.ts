@@ -25,6 +25,8 @@ export interface LinkedSession {
   readonly migrations: LeaseMigrations;
   readonly batches: LeasedBatches;
   readonly readConflicts: ReadConflicts;
+  /** True while the database records that no leased work has run since the last confirmation. */
+  readonly isIdle: boolean;
   findLocalObstacle(now: number): Obstacle | undefined;
   findLocalFault(now: number): WriteFault | undefined;
   wake(): void;
@@ -186,6 +188,10 @@ export class SiteLink implements GuardedSite {
     return [this, ...this.auxiliaries.keys()].map(({ lease }) => lease.session.migrations);
   }
 
+  get needsLeaseToMigrate(): boolean {
+    return this.listMigrations().some(({ needsLease }) => needsLease);
+  }
+
   private listAll(): SiteLink[] {
     const main = this.main ?? this;
     return [main, ...main.auxiliaries.keys()];
@@ -215,6 +221,11 @@ export class SiteLink implements GuardedSite {
   /** True while an auxiliary keeps its lease without work. */
   get isKept(): boolean {
     return this.main?.turn?.isReleased === false;
+  }
+
+  /** True while an auxiliary keeps its lease because its idle main database does. */
+  get isKeptIdle(): boolean {
+    return this.isKept && this.main!.lease.session.isIdle;
   }
 
   /** True if an auxiliary revokes another node's ticket at once, because the main lease has already waited for that node. */
@@ -295,7 +306,7 @@ export class SiteLink implements GuardedSite {
     return this.auxiliaries.keys().find(({ files }) => files !== undefined)?.files;
   }
 
-  private wakeAuxiliaries(): void {
+  wakeAuxiliaries(): void {
     for (const auxiliary of this.auxiliaries.keys()) auxiliary.lease.session.wake();
   }
 }
