@@ -4,6 +4,7 @@
  */
 import { assertInvariant } from "../../core/errors.ts";
 import type { Condition } from "../../core/problems.ts";
+import type { CommitSync } from "../../core/runtime_interface.ts";
 import { transaction } from "../../sqlite/driver/connection.ts";
 import { schemaVersion } from "../../sqlite/catalog/introspect.ts";
 import { readGaps } from "../../sqlite/metadata/capture_gaps.ts";
@@ -22,6 +23,7 @@ export interface FenceOptions
   extends Pick<Components, "db" | "problems" | "lease" | "engine" | "migrations" | "inCommitWindow"> {
   /** Starts the rewind, which ends this session. Returns the reason if it cannot start. */
   readonly rewind: () => string | undefined;
+  readonly durability: CommitSync | undefined;
 }
 
 export class Fence {
@@ -71,9 +73,13 @@ export class Fence {
 
   /** Work may be admitted only after the record has been cleared. Throws if the database is locked. */
   recordIdle(isIdle: boolean): void {
-    const { db, engine, lease, inCommitWindow } = this.options;
+    const { db, engine, lease, durability, inCommitWindow } = this.options;
     assertInvariant(!isIdle || !lease.mayHaveUnconfirmed, "no idle record precedes a confirmation");
     inCommitWindow(() => transaction(db, "IMMEDIATE", () => writeIdleRecord(db, engine.nodeId, isIdle)));
+    // The stream has no release that could replace a record which a power cut has lost. Only a stop rejects the sync.
+    if (isIdle) durability?.makeDurable().catch(() => {});
+    // Rows follow this commit in the same file, but an upload could survive a power cut without it.
+    else if (lease.site.files !== undefined) db.walGuard?.syncWal();
     this.isIdle = isIdle;
   }
 

@@ -31,7 +31,8 @@ export class IdleTicket {
   /** True if rows without the lease wait. Under an idle ticket they would count as leased, so its release goes first. */
   get hasUnleasedRows(): boolean {
     const { lease, engine: { capture } } = this.options;
-    return this.fence.isIdle && lease.waiters.size === 0 && capture.hasUnread(0) && capture.isBetweenBatches(0) &&
+    if (!this.fence.isIdle || lease.mayHaveUnconfirmed || lease.waiters.size > 0) return false;
+    return capture.hasUnread(0) && capture.isBetweenBatches(0) &&
       !this.confirmations.hasLeased && !lease.site.needsLeaseToMigrate;
   }
 

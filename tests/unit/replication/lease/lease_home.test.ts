@@ -4,7 +4,9 @@ import { copyFileSync, existsSync } from "node:fs";
 import { DatabaseSync } from "node:sqlite";
 import { test } from "node:test";
 import { startNode } from "../../../../src/node/node.ts";
+import type { LinkedFiles } from "../../../../src/replication/lease/site_link.ts";
 import { systemClock, systemRuntime } from "../../../../src/runtime/system_runtime.ts";
+import { readIdleRecord } from "../../../../src/sqlite/metadata/rewind_state.ts";
 import { encodeJson } from "../../../../src/wire/bytes.ts";
 import { decodeMessage } from "../../../../src/wire/message_codec.ts";
 import { memoryBroker, MemoryStream } from "../../../harness/doubles/memory_stream.ts";
@@ -164,6 +166,21 @@ test("a home that crashes while idle keeps what its application writes until the
   const restarted = await restart();
   await waitUntil("the job's row has arrived", () => b.listRows() === "job");
   assert.equal(restarted.node.status().lease!.rewinds, 0);
+});
+
+test("the idle record is synced, and so is its removal before work can write an upload", async () => {
+  await using cluster = await startIdleHome();
+  const { a } = cluster;
+  const { db, durability } = a.node["replication"]["parts"];
+  const [syncs, readRecord] = [[] as string[], () => readIdleRecord(db, a.node.id) ? "idle" : "busy"];
+  durability!.makeDurable = () => Promise.resolve(void syncs.push(readRecord()));
+  db.walGuard!.syncWal = () => void syncs.push(readRecord());
+  a.lease.site.attachFiles({ findFault: () => undefined, wake() {} } as LinkedFiles);
+  const hold = await acquireForwarded(cluster);
+  assert.deepEqual(syncs, ["busy"]);
+  await hold.release();
+  await cluster.waitUntilIdle();
+  assert.equal(syncs.at(-1), "idle");
 });
 
 test("a home that crashes during work after an idle time rewinds that work", async () => {
