@@ -40,7 +40,10 @@ export interface ChangeRun {
   readonly isInTable: boolean;
 }
 
-/** The pending entries that one frame published by this node acknowledges. */
+/**
+ * The pending entries that one frame published by this node acknowledges. It does not keep the frame, because all frames
+ * of a batch are matched before the first is applied.
+ */
 export class LocalEntries {
   /** The frame's entries that are still pending, by change log. */
   private readonly matched = new Map<ChangeLog, EntrySet>();
@@ -55,7 +58,7 @@ export class LocalEntries {
   /** The frame's newest entry for each table. */
   private readonly newest: { readonly table: string; readonly seq: number; readonly stamp: bigint }[] = [];
 
-  constructor(private readonly mapping: TableMapping, private readonly frame: Uint8Array) {
+  constructor(private readonly mapping: TableMapping, frame: Uint8Array) {
     for (const { table, seqs, stamps, withdrawn } of readFrameSeqs(frame)) {
       this.count += seqs.length;
       if (seqs.length > 0) this.newest.push({ table, ...findNewestEntry(seqs, stamps) });
@@ -89,11 +92,11 @@ export class LocalEntries {
   }
 
   /** Updates the watches of blobs to the contents that the frame has. Call it before the entries are deleted. */
-  settleBlobs(time: number): void {
+  settleBlobs(frame: Uint8Array, time: number): void {
     let sent: Map<number, Change[]> | undefined;
     for (const [log, { seqs }] of this.matched) {
       this.mapping.blobs.find(log.shape.table)?.settle(log, seqs, time, ({ seq, stamp, values }, column) => {
-        sent ??= Map.groupBy(decodeFrame(this.frame).flatMap(({ changes }) => changes), (change) => change.seq);
+        sent ??= Map.groupBy(decodeFrame(frame).flatMap(({ changes }) => changes), (change) => change.seq);
         const change = sent.get(seq)?.find((change) => isSameStamp(stamp, change.stamp));
         // If the columns have changed since, the contents may be published again, but cannot be missed.
         return (change?.values.length === values.length ? change.values : values)[column]!;

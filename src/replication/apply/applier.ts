@@ -3,6 +3,7 @@
  * transaction (I2, I3). A local change whose number and stamp match a pending entry is already in its table, so the
  * entry is deleted. A local change without a match is applied like a remote change (I8).
  */
+import { makeRoomForBuffer } from "../../runtime/buffer_collector.ts";
 import type { Delivery, LastAccepted } from "../../wire/acceptance.ts";
 import type { TableChanges } from "../../wire/change.ts";
 import { listOpenTickets, selectDecisive } from "../../wire/lease_records.ts";
@@ -19,6 +20,7 @@ import type { ChangeRun, LocalEntries } from "./acknowledgements.ts";
 import { type ApplyLimits, IDLE_LIMITS } from "./throttle.ts";
 import {
   completesBatch,
+  measureLargestFrame,
   MessagePreparer,
   type PreparedFrame,
   type PreparedMessage,
@@ -271,6 +273,8 @@ export class Applier {
     const messages = new Map([...tx.shards].map(([shard, progress]) => [shard, progress.messages]));
     this.preparer.adjustLimit(messages.values().reduce((sum, count) => sum + count, 0), prepared.length);
     const ms = this.options.clock.now() - start;
+    // Even a small update of a large row makes SQLite copy it twice.
+    makeRoomForBuffer(measureLargestFrame(prepared));
     return { kind: "applied", messages, changes: tx.changes, ms, isSplit: tx.split !== undefined, events: tx.events };
   }
 
@@ -378,7 +382,7 @@ export class Applier {
       const readTables = () =>
         (mustDecode ? items : decode()).flatMap((item) => item.kind === "rows" ? item.changes : []);
       this.lateChildren.observeOwn(readTables);
-      this.acknowledgeEntries(items, localEntries, delivery, tx);
+      this.acknowledgeEntries(payload, items, localEntries, delivery, tx);
     }
     this.trackForRepairs(items, shard, delivery, tx);
     for (const item of items) {
@@ -498,13 +502,14 @@ export class Applier {
 
   /** Deletes the pending entries that this node's own frame contains. */
   private acknowledgeEntries(
+    payload: Uint8Array,
     items: readonly FrameItem[],
     localEntries: LocalEntries,
     delivery: Delivery,
     tx: ApplyTransaction,
   ): void {
     for (const item of items) if (item.kind === "rows") this.checkEntries(item.changes, localEntries, tx);
-    localEntries.settleBlobs(delivery.time);
+    localEntries.settleBlobs(payload, delivery.time);
     for (const [log, { seqs }] of localEntries.logs) {
       tx.updates.checkAcknowledged(log, seqs, localEntries.withdrawn.get(log) ?? []);
       tx.acknowledge(log, seqs, delivery);

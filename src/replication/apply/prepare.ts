@@ -212,3 +212,8 @@ export class MessagePreparer {
 export function completesBatch({ message, verdict }: Delivery): boolean {
   return verdict.accepted && message.last;
 }
+
+/** Returns the largest decoded size of any frame, in bytes. */
+export function measureLargestFrame(messages: readonly PreparedMessage[]): number {
+  return messages.flatMap(({ frames }) => frames).reduce((largest, { bytes }) => Math.max(largest, bytes), 0);
+}

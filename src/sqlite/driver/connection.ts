@@ -17,6 +17,7 @@ import type {
 import { confineAuthorizer } from "./confinement.ts";
 import { journalMode } from "./pragmas.ts";
 import { quoteString } from "./quote.ts";
+import { LARGE_BUFFER_BYTES } from "../../runtime/buffer_collector.ts";
 import { statQuickly } from "../../runtime/statx.ts";
 import { closeKeepingEmptyWal, hasEmptyWal } from "./wal_files.ts";
 import { ReaderWalGuard } from "./wal_guard.ts";
@@ -268,8 +269,17 @@ class NodeSqliteDatabase implements Database {
   }
 }
 
+interface CompiledStatement {
+  readonly db: DatabaseSync;
+  readonly statement: StatementSync;
+}
+
+function isLargeValue(value: DriverValue): boolean {
+  return (typeof value === "string" || value instanceof Uint8Array) && value.length >= LARGE_BUFFER_BYTES;
+}
+
 class NodeStatement implements Statement {
-  private compiled: { readonly db: DatabaseSync; readonly statement: StatementSync };
+  private compiled: CompiledStatement | undefined;
   /** The query, followed by a row of END_MARKER. */
   private marked: NodeStatement | undefined;
 
@@ -278,11 +288,11 @@ class NodeStatement implements Statement {
   }
 
   private get statement(): StatementSync {
-    if (this.compiled.db !== this.owner.db) this.compiled = this.compile();
+    if (this.compiled?.db !== this.owner.db) this.compiled = this.compile();
     return this.compiled.statement;
   }
 
-  private compile(): NodeStatement["compiled"] {
+  private compile(): CompiledStatement {
     const { db } = this.owner;
     const statement = db.prepare(this.sql);
     statement.setReadBigInts(true);
@@ -291,7 +301,10 @@ class NodeStatement implements Statement {
   }
 
   run(...params: DriverValue[]): number {
-    return Number(this.statement.run(...params as SQLInputValue[]).changes);
+    const { changes } = this.statement.run(...params as SQLInputValue[]);
+    // SQLite keeps its copy of a parameter until the statement runs again, which may be never.
+    if (params.some(isLargeValue)) this.compiled = undefined;
+    return Number(changes);
   }
 
   get(...params: DriverValue[]): Row | undefined {

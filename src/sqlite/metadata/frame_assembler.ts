@@ -19,7 +19,6 @@ export class FrameAssembler {
       this.large = { frame: new Uint8Array(bytes + measureRest()), filled: 0 };
     } else if (large !== undefined && bytes >= large.frame.length * MAX_UNCOPIED_SHARE) {
       this.copyFragments(large);
-      makeRoomForBuffer(bytes);
     }
     this.fragments.push(fragment);
     this.bytes += fragment.length;
@@ -40,5 +39,6 @@ export class FrameAssembler {
       large.filled += fragment.length;
     }
     this.bytes = 0;
+    makeRoomForBuffer(large.frame.length);
   }
 }

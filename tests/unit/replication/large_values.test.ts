@@ -3,6 +3,7 @@ import assert from "node:assert/strict";
 import { Buffer } from "node:buffer";
 import { randomBytes } from "node:crypto";
 import { test } from "node:test";
+import { LocalEntries } from "../../../src/replication/apply/acknowledgements.ts";
 import { LARGE_BUFFER_BYTES } from "../../../src/runtime/buffer_collector.ts";
 import { OP_INSERT } from "../../../src/wire/change.ts";
 import { encodeFrame } from "../../../src/wire/frame_codec.ts";
@@ -60,6 +61,14 @@ test("a row that does not fit into memory stays pending with a fault, until the 
   await pair.converged();
   assertSameBodies(a, b);
   assert.deepEqual(a.node.problems.active, []);
+});
+
+test("the entries that a frame acknowledges do not keep its values in memory", async () => {
+  await using pair = await corePair(SCHEMA);
+  const frame = encodeFrame([{ ...VERIFY_SHAPE, changes: [{ op: OP_INSERT, seq: 1, stamp: 0n, values: [1n] }] }]);
+  const entries = new LocalEntries(pair.a.node.engine.mapping, frame);
+  assert.equal(entries.count, 1);
+  assert.deepEqual(Object.values(entries).filter(ArrayBuffer.isView), []);
 });
 
 test("compresses a large value only if that makes it smaller", () => {

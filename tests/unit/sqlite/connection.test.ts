@@ -3,6 +3,7 @@ import assert from "node:assert/strict";
 import process from "node:process";
 import { DatabaseSync } from "node:sqlite";
 import { test } from "node:test";
+import { LARGE_BUFFER_BYTES } from "../../../src/runtime/buffer_collector.ts";
 import { blockWriters, openDatabase, sqliteProblem, transaction } from "../../../src/sqlite/driver/connection.ts";
 import { tempFolder } from "../../harness/runner/tmp.ts";
 
@@ -19,6 +20,27 @@ test("closing a connection releases the memory that its functions reference", ()
     db.close();
   }
   assert.ok(process.memoryUsage().external - before < CONNECTIONS * HELD_BYTES / 2);
+});
+
+test("a statement is compiled again after a large parameter, because SQLite would keep its copy of that", () => {
+  using db = openDatabase(":memory:");
+  db.exec("CREATE TABLE t(v)");
+  const insert = db.prepare("INSERT INTO t VALUES (?)");
+  const { prepare } = DatabaseSync.prototype;
+  using restore = new DisposableStack();
+  restore.defer(() => DatabaseSync.prototype.prepare = prepare);
+  let compilations = 0;
+  DatabaseSync.prototype.prepare = function (sql: string) {
+    compilations++;
+    return prepare.call(this, sql);
+  };
+  const values = [new Uint8Array(1), new Uint8Array(LARGE_BUFFER_BYTES), "x".repeat(LARGE_BUFFER_BYTES), "x", "xx"];
+  const counts = values.map((value) => {
+    assert.equal(insert.run(value), 1);
+    return compilations;
+  });
+  assert.deepEqual(counts, [0, 0, 1, 2, 2]);
+  assert.deepEqual(db.prepare("SELECT length(v) FROM t").all().flat().map(Number), values.map(({ length }) => length));
 });
 
 test("a connection asks for the syncs that also empty a drive's cache on macOS", () => {
