@@ -1,4 +1,4 @@
-/** Fills a `Map` or `WeakMap` on demand. */
+/** Fills a `Map`, a `WeakMap` or a cache on demand. */
 
 export function getOrCreate<K, V>(
   map: { get(key: K): V | undefined; set(key: K, value: V): unknown },
@@ -27,4 +27,13 @@ export class TextCache<V> {
       return compute();
     });
   }
+}
+
+/** Returns a function that parses again only if the text differs from the last one. Callers must not modify the result. */
+export function rememberLast<V>(parse: (text: string) => V): (text: string) => V {
+  let last: { readonly text: string; readonly value: V } | undefined;
+  return (text) => {
+    if (last?.text !== text) last = { text, value: parse(text) };
+    return last.value;
+  };
 }

@@ -45,12 +45,17 @@ export function readLocalSchema(
 ): LocalSchema {
   const objects = readSchemaObjects(db);
   const tables = objects.filter(({ type }) => type === "table").map(({ name }) => name);
-  const captured = new Set(readCapturedTables(db).tables.map(({ name }) => fold(name)));
+  // Describing all tables takes longer than the rest, and only changed tables and migration histories need it.
+  let captured: ReadonlySet<string> | undefined;
+  const isCaptured = (table: string) => {
+    captured ??= new Set(readCapturedTables(db).tables.map(({ name }) => fold(name)));
+    return captured.has(fold(table));
+  };
   const applied = readAppliedSchema(db);
   const step = { before: applied.objects, after: objects };
-  const known = followUncapturedRenames(db, readStableIds(db), step, captured);
+  const known = followUncapturedRenames(db, readStableIds(db), step, isCaptured);
   const names = assignStableIds(objects, known, () => bytesToHex(randomBytes(ID_BYTES)));
-  const ledgers = readMigrationHistories(db, tables, (table) => captured.has(fold(table)));
+  const ledgers = readMigrationHistories(db, tables, isCaptured);
   const header = { userVersion: readMigrationVersion(db, applied.userVersion), applicationId: readApplicationId(db) };
   return { objects, names, ledgers, ...header, relabeled: readRelabeled(db, { objects, names }) };
 }

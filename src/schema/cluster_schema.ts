@@ -4,6 +4,7 @@
 import { Buffer } from "node:buffer";
 import { zstdCompressSync, zstdDecompressSync } from "node:zlib";
 import type { Database } from "../core/database_interface.ts";
+import { rememberLast } from "../core/maps.ts";
 import { RegistryKey } from "../core/registry_client.ts";
 import type { Log } from "../core/runtime_interface.ts";
 import { APPLIED_SCHEMA_KEY } from "../sqlite/metadata/pending_migration.ts";
@@ -116,10 +117,13 @@ export function encodeSchema(schema: AgreedSchema): string {
   return zstdCompressSync(JSON.stringify(schema)).toString("base64");
 }
 
+const parseSchema = rememberLast<AgreedSchema>((text) =>
+  JSON.parse(zstdDecompressSync(Buffer.from(text, "base64")).toString())
+);
+
 /** Decodes a schema that this node has stored. */
 export function decodeSchema(text: string | undefined): AgreedSchema {
-  if (text === undefined) return EMPTY_SCHEMA;
-  return JSON.parse(zstdDecompressSync(Buffer.from(text, "base64")).toString());
+  return text === undefined ? EMPTY_SCHEMA : parseSchema(text);
 }
 
 /** A value of the registry key that no node may apply. */

@@ -3,12 +3,13 @@
  * lease's heartbeats and answering reads.
  */
 import type { MessagePort, Worker } from "node:worker_threads";
+import type { Database } from "../../core/database_interface.ts";
 import type { Runtime } from "../../core/runtime_interface.ts";
 import { readFileSize } from "../../runtime/files.ts";
 import { defineThread } from "../../runtime/threads.ts";
 import { BUSY_TIMEOUT_MS, openDatabase } from "../../sqlite/driver/connection.ts";
 import { checkpointLargeWal, truncateIdleWal } from "../../sqlite/driver/large_checkpoint.ts";
-import { disableAutoCheckpoint, disableCheckConstraints } from "../../sqlite/driver/pragmas.ts";
+import { disableAutoCheckpoint, disableBusyTimeout, disableCheckConstraints } from "../../sqlite/driver/pragmas.ts";
 import { beginGated, type GateRequest } from "../capture/reader_gate.ts";
 import { renumberForMessages, renumberForParked, renumberForSnapshot, renumberLostRows } from "./renumber_jobs.ts";
 import type { JobContext, JobSettings } from "./job_context.ts";
@@ -45,6 +46,10 @@ export interface JobOutcome<Name extends JobName> {
   readonly events: JobContext["events"];
 }
 
+interface JobHooks extends Pick<JobContext, "onStep"> {
+  readonly wrap?: Runtime["wrapConnection"];
+}
+
 /** Returns true if reading these files, and an image of the given size, may take long. */
 export function needsThread(paths: readonly string[], imageBytes = 0): boolean {
   const sizes = paths.map(readFileSize);
@@ -54,9 +59,18 @@ export function needsThread(paths: readonly string[], imageBytes = 0): boolean {
 export function runJob<Name extends JobName>(
   job: Job<Name>,
   busyTimeoutMs: number,
-  { wrap, onStep }: { readonly wrap?: Runtime["wrapConnection"] } & Pick<JobContext, "onStep"> = {},
+  hooks: JobHooks = {},
 ): JobOutcome<Name> {
   using db = openDatabase(job.dbPath, { busyTimeoutMs });
+  return runOnConnection(db, job, busyTimeoutMs, hooks);
+}
+
+function runOnConnection<Name extends JobName>(
+  db: Database,
+  job: Job<Name>,
+  busyTimeoutMs: number,
+  { wrap, onStep }: JobHooks,
+): JobOutcome<Name> {
   disableCheckConstraints(db);
   disableAutoCheckpoint(db);
   db.transactions.gate = () => job.gate !== undefined && beginGated(db, job.gate, busyTimeoutMs);
@@ -122,11 +136,8 @@ async function runThread(
 }
 
 function runWorker(task: ThreadTask, port: MessagePort): void {
-  const { job } = task;
-  const onStep = (step: string) => port.postMessage({ step });
   try {
-    if (job !== undefined) port.postMessage({ outcome: runJob(job, BUSY_TIMEOUT_MS, { onStep }) });
-    checkpoint(task);
+    runTask(task, port);
     port.postMessage({ isDone: true });
   } catch (error) {
     // `postMessage` would drop an Error's codes.
@@ -135,9 +146,20 @@ function runWorker(task: ThreadTask, port: MessagePort): void {
   }
 }
 
+/** The job and the checkpoint share a connection, because each new one parses the whole schema. */
+function runTask(task: ThreadTask, port: MessagePort): void {
+  const { dbPath, job } = task;
+  using db = openDatabase(dbPath, { busyTimeoutMs: job === undefined ? 0 : BUSY_TIMEOUT_MS });
+  if (job !== undefined) {
+    const onStep = (step: string) => port.postMessage({ step });
+    port.postMessage({ outcome: runOnConnection(db, job, BUSY_TIMEOUT_MS, { onStep }) });
+    disableBusyTimeout(db);
+  }
+  checkpoint(db, task);
+}
+
 /** Spares the main thread and the application's next commit from copying a WAL of the table's size. */
-function checkpoint({ dbPath, inode, job, idlePages }: ThreadTask): void {
-  using db = openDatabase(dbPath, idlePages === undefined ? {} : { busyTimeoutMs: 0 });
+function checkpoint(db: Database, { inode, job, idlePages }: ThreadTask): void {
   if (db.inode !== inode) return;
   if (idlePages === undefined) checkpointLargeWal(db, job === undefined);
   else truncateIdleWal(db, idlePages);

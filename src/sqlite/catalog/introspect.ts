@@ -175,17 +175,28 @@ interface IndexRow {
  * defaults to what was last installed.
  */
 export function readSchema(db: Database, rowidTables: boolean, byContent = readKeylessMode(db) === "content"): Schema {
-  return describeObjects(db, db.prepare(`${SELECT_OBJECTS_SQL} ORDER BY rowid`).all(), rowidTables, byContent);
+  const objects = db.prepare(`${SELECT_OBJECTS_SQL} ORDER BY rowid`).all();
+  const schema = describeObjects(db, objects, rowidTables, byContent);
+  const hasAllTables = rowidTables || byContent;
+  if (hasAllTables) lastTables.set(db, { digest: digestDefinitions(objects, byContent), tables: schema.tables });
+  return schema;
 }
 
-/** The last result of `readSchemaTables`. A rollback or an older copy can repeat a schema version, but not the text. */
+/** The tables that were last described. A rollback or an older copy can repeat a schema version, but not the text. */
 const lastTables = new WeakMap<Database, { readonly digest: string; readonly tables: Schema["tables"] }>();
+
+/** Omits the triggers and change logs, because an installation changes them without affecting any described table. */
+function digestDefinitions(objects: readonly Row[], byContent: boolean): string {
+  const isLog = (name: string) => name.startsWith(PREFIX) && name.endsWith(LOG_SUFFIX) && !isMirror(name);
+  const relevant = objects.filter(([type, name]) => type !== "trigger" && !isLog(String(name)));
+  return sha256Hex(JSON.stringify([byContent, relevant.map(([, , , sql]) => sql)]));
+}
 
 /** Returns the tables of `readSchema` with `rowidTables`. It is much faster, especially if they have not changed. */
 export function readSchemaTables(db: Database): Schema["tables"] {
   const byContent = readKeylessMode(db) === "content";
-  const objects = db.prepare(`${SELECT_OBJECTS_SQL} WHERE type <> 'trigger'`).all();
-  const digest = sha256Hex(JSON.stringify([byContent, objects.map(([, , , sql]) => sql)]));
+  const objects = db.prepare(`${SELECT_OBJECTS_SQL} WHERE type <> 'trigger' ORDER BY rowid`).all();
+  const digest = digestDefinitions(objects, byContent);
   let last = lastTables.get(db);
   if (last?.digest !== digest) {
     lastTables.set(db, last = { digest, tables: describeObjects(db, objects, true, byContent).tables });
@@ -334,16 +345,15 @@ function readTables(db: Database): TableRow[] {
     list.at(-1)!.terms.push(term);
   }
   const keys =
-    `SELECT DISTINCT f."table", f."to" ${from}, pragma_foreign_key_list(l.name) AS f WHERE f.on_update NOT IN ('NO ACTION', 'RESTRICT')`;
+    `SELECT f."table", f."to", f.on_update, f.on_delete, l.name ${from}, pragma_foreign_key_list(l.name) AS f`;
   const byName = new Map([...rows.values()].map((row) => [fold(row.name), row]));
-  for (const [parent, to] of db.prepare(keys).all()) {
-    byName.get(fold(String(parent)))?.cascades.push(to === null ? null : fold(String(to)));
-  }
-  const cascades =
-    `SELECT f."table", l.name ${from}, pragma_foreign_key_list(l.name) AS f WHERE f.on_delete = 'CASCADE'`;
   const children = new Map<string, string[]>();
-  for (const [parent, child] of db.prepare(cascades).all().map((pair) => pair.map((name) => fold(String(name))))) {
-    getOrCreate(children, parent!, () => []).push(child!);
+  for (const [table, to, onUpdate, onDelete, child] of db.prepare(keys).all()) {
+    const parent = fold(String(table));
+    if (onUpdate !== "NO ACTION" && onUpdate !== "RESTRICT") {
+      byName.get(parent)?.cascades.push(to === null ? null : fold(String(to)));
+    }
+    if (onDelete === "CASCADE") getOrCreate(children, parent, () => []).push(fold(String(child)));
   }
   for (const row of rows.values()) row.cascadesToItself = isInCascadeCycle(fold(row.name), children);
   return [...rows.values()];

@@ -4,6 +4,7 @@
  * has changed it. See docs/internals/schema.md#labels.
  */
 import type { Database } from "../../core/database_interface.ts";
+import { rememberLast } from "../../core/maps.ts";
 import { sha256Hex } from "../../core/sha256.ts";
 import { readMetadata, writeMetadata } from "../catalog/internal_tables.ts";
 import { tokenize } from "../catalog/sql_scanner.ts";
@@ -47,18 +48,24 @@ export function listSpellings({ objects, names }: SchemaState): Spelling[] {
 }
 
 export function listLabels(state: SchemaState, applicationId: number | string): Labels {
-  const spellings = listSpellings(state).map(({ key, value }) => [key, value]);
-  return { ...Object.fromEntries(spellings), [APPLICATION_ID]: String(applicationId) };
+  return Object.fromEntries(listLabelEntries(state, applicationId));
+}
+
+function listLabelEntries(state: SchemaState, applicationId: number | string): (readonly [string, string])[] {
+  const spellings = listSpellings(state).map(({ key, value }) => [key, value] as const);
+  return [...spellings, [APPLICATION_ID, String(applicationId)]];
 }
 
 export function selectLabels(labels: Labels, isSelected: (key: string, value: string) => boolean): Labels {
   return Object.fromEntries(Object.entries(labels).filter(([key, value]) => isSelected(key, value)));
 }
 
+const parseLabels = rememberLast<Labels>(JSON.parse);
+
 /** Returns undefined before the node's first cluster schema, and for a database of version 0.13. */
 export function readSettledLabels(db: Database): Labels | undefined {
   const text = readMetadata(db, SETTLED_KEY);
-  return text === undefined ? undefined : JSON.parse(text);
+  return text === undefined ? undefined : parseLabels(text);
 }
 
 export function writeSettledLabels(db: Database, labels: Labels): void {
@@ -69,5 +76,6 @@ export function writeSettledLabels(db: Database, labels: Labels): void {
 export function readRelabeled(db: Database, local: SchemaState): Labels {
   const settled = readSettledLabels(db);
   if (settled === undefined) return {};
-  return selectLabels(listLabels(local, readApplicationId(db)), (key, value) => (settled[key] ?? value) !== value);
+  const labels = listLabelEntries(local, readApplicationId(db));
+  return Object.fromEntries(labels.filter(([key, value]) => (settled[key] ?? value) !== value));
 }

@@ -4,7 +4,7 @@ import { CONSTRAINT_KEYWORDS, splitFirstList, stripComments, tokenize } from "..
 import { fold, unquote } from "../driver/quote.ts";
 
 /** This covers about 2,000 tables of ordinary width. */
-const MAX_CACHED_CHARACTERS = 1_000_000;
+export const MAX_CACHED_CHARACTERS = 1_000_000;
 const LEADING_NAME_PATTERN = /^\s*("(?:[^"]|"")*"|`(?:[^`]|``)*`|\[[^\]]*\]|[\w$\u0080-\uffff]+)/u;
 
 /** A column definition, a table constraint or the table options in a CREATE TABLE statement. */

@@ -1,8 +1,13 @@
 /** Checks a schema record, from the registry or from an image's manifest, before any of its text reaches SQLite. */
+import { TextCache } from "../../core/maps.ts";
 import { checkDefinition, describeName, isLiteral, RejectedInputError } from "../catalog/statement_check.ts";
 import { APPLICATION_ID } from "./labels.ts";
+import { MAX_CACHED_CHARACTERS } from "./normalize.ts";
 
 type Fields = Readonly<Record<string, unknown>>;
+
+/** Each version of a record repeats the definitions that have not changed. */
+const checkedDefinitions = new TextCache<true>(MAX_CACHED_CHARACTERS);
 
 export function isFields(value: unknown): value is Fields {
   return typeof value === "object" && value !== null && !Array.isArray(value);
@@ -35,7 +40,12 @@ export function checkSchemaState(state: unknown): asserts state is Fields {
   const isObject = (one: unknown) => isFields(one) && [one.type, one.name, one.table, one.sql].every(isText);
   requireField("objects", isListOf(state.objects, isObject));
   requireField("names", isMapOf(state.names, (one) => isFields(one) && isText(one.id) && isMapOf(one.columns, isText)));
-  (state.objects as Record<"type" | "name" | "sql", string>[]).forEach(checkDefinition);
+  for (const { type, name, sql } of state.objects as Record<"type" | "name" | "sql", string>[]) {
+    checkedDefinitions.get(JSON.stringify([type, name, sql]), () => {
+      checkDefinition({ type, name, sql });
+      return true;
+    });
+  }
 }
 
 /** Unknown fields are allowed, because a later release may add some. @throws RejectedInputError */

@@ -29,7 +29,10 @@ export function objectKey({ type, name }: Pick<SchemaObject, "type" | "name">): 
 
 /** Reads the replicated schema objects in creation order. */
 export function readSchemaObjects(db: Database, legacyNames: boolean = usesLegacyNames(db)): SchemaObject[] {
-  const rows = db.prepare("SELECT type, name, tbl_name, sql FROM main.sqlite_schema WHERE sql IS NOT NULL").all();
+  // Marmot's objects are most of the text, so SQLite skips them.
+  const rows = db.prepare(
+    `SELECT type, name, tbl_name, sql FROM main.sqlite_schema WHERE name NOT GLOB '${PREFIX}*' AND sql IS NOT NULL`,
+  ).all();
   const objects = rows.map((row) => {
     const [type, name, table, sql] = row.map(String) as [ObjectType, string, string, string];
     return { type, name, table, sql };

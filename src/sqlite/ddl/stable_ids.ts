@@ -1,5 +1,6 @@
 /** Tracks tables and columns across renames by giving each a stable ID that is the same on all nodes. */
 import type { Database } from "../../core/database_interface.ts";
+import { rememberLast } from "../../core/maps.ts";
 import type { Rename } from "../catalog/renames.ts";
 import { COLUMNS_TABLE, readMetadata, writeMetadata } from "../catalog/internal_tables.ts";
 import { fold } from "../driver/quote.ts";
@@ -19,8 +20,10 @@ export interface TableIds {
 /** Stable IDs by case-folded table name. */
 export type StableIds = Readonly<Record<string, TableIds>>;
 
+const parseStableIds = rememberLast<StableIds>(JSON.parse);
+
 export function readStableIds(db: Database): StableIds {
-  return JSON.parse(readMetadata(db, METADATA_KEY) ?? "{}");
+  return parseStableIds(readMetadata(db, METADATA_KEY) ?? "{}");
 }
 
 export function writeStableIds(db: Database, names: StableIds): void {
@@ -76,12 +79,11 @@ export function assignStableIds(objects: readonly SchemaObject[], known: StableI
 export function unifyStableIds(local: StableIds, remote: StableIds, base: StableIds): StableIds {
   const known = new Map(Object.values(base).map((table) => [table.id, new Set(Object.values(table.columns))]));
   const localIds = new Set(Object.values(local).map(({ id }) => id));
+  const remoteById = Map.groupBy(Object.values(remote), ({ id }) => id);
   return Object.fromEntries(
     Object.entries(local).map(([name, table]) => {
       const isNew = !known.has(table.id);
-      const other = isNew && !localIds.has(remote[name]?.id ?? "")
-        ? remote[name]
-        : Object.values(remote).find(({ id }) => id === table.id);
+      const other = isNew && !localIds.has(remote[name]?.id ?? "") ? remote[name] : remoteById.get(table.id)?.[0];
       if (other === undefined) return [name, table];
       const before = known.get(table.id);
       const taken = new Set(Object.values(table.columns));

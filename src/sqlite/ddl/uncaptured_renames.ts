@@ -10,7 +10,7 @@ export function followUncapturedRenames(
   db: Database,
   known: StableIds,
   { before, after }: Record<"before" | "after", readonly SchemaObject[]>,
-  captured: ReadonlySet<string>,
+  isCaptured: (table: string) => boolean,
 ): StableIds {
   const listTables = (objects: readonly SchemaObject[]) =>
     new Map(objects.filter(({ type }) => type === "table").map(({ name, sql }) => [fold(name), sql]));
@@ -18,7 +18,7 @@ export function followUncapturedRenames(
   const vanished = new Map(former.entries().filter(([name]) => name in known && !current.has(name)));
   const names = { ...known };
   for (const [name, sql] of current) {
-    if (captured.has(name) || former.get(name) === sql) continue;
+    if (former.get(name) === sql || isCaptured(name)) continue;
     if (name in known) {
       names[name] = followColumns(db, name, known[name]!, former.get(name) ?? sql, sql);
       continue;

@@ -91,6 +91,11 @@ export function readDatabaseSize(db: Database): { readonly bytes: number; readon
   return { bytes: pages * pageBytes, usedBytes: (pages - read("freelist_count")) * pageBytes };
 }
 
+/** Makes the connection's statements fail at once if the database is locked. */
+export function disableBusyTimeout(db: Database): void {
+  db.exec("PRAGMA busy_timeout = 0");
+}
+
 /** The limit also applies to each sort. Memory is allocated only as pages are used. */
 export function setPageCacheSize(db: Database, bytes: number): void {
   db.exec(`PRAGMA main.cache_size = ${-Math.floor(bytes / 1024)}`);

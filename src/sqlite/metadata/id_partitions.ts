@@ -42,6 +42,8 @@ const SELECT_HIGHEST_SQL = `SELECT highest FROM ${IDS_TABLE} WHERE name = ?`;
 const RAISE_HIGHEST_SQL = `INSERT INTO ${IDS_TABLE} VALUES (?, ?)
   ON CONFLICT (name) DO UPDATE SET highest = excluded.highest WHERE excluded.highest > highest`;
 
+const AUTOINCREMENT_PATTERN = /AUTOINCREMENT\b/iy;
+
 const PARTITION_KEY = "lane";
 /** The metadata key that names the partition's holder while the counters are set for leased work. */
 const LEASED_KEY = "consecutive ids";
@@ -69,7 +71,8 @@ export function isAutoincrement({ assignedKey, sql }: Table): boolean {
   if (!assignedKey || !/AUTOINCREMENT/i.test(sql)) return false;
   const uncommented = stripComments(sql);
   for (let i = 0; i < uncommented.length; i = Math.max(i + 1, skipQuoted(uncommented, i))) {
-    if (/^AUTOINCREMENT\b/i.test(uncommented.slice(i, i + 14))) return true;
+    AUTOINCREMENT_PATTERN.lastIndex = i;
+    if (AUTOINCREMENT_PATTERN.test(uncommented)) return true;
   }
   return false;
 }

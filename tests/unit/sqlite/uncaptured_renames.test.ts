@@ -24,7 +24,7 @@ for (const [migration, origins] of Object.entries(ORIGINS)) {
     const before = readSchemaObjects(db);
     db.exec(migration);
     const after = readSchemaObjects(db);
-    const known = followUncapturedRenames(db, identifyByName(before).names, { before, after }, new Set());
+    const known = followUncapturedRenames(db, identifyByName(before).names, { before, after }, () => false);
     const [table] = Object.values(assignStableIds(after, known, () => "new"));
     assert.equal(`${table!.id}: ${Object.values(table!.columns)}`, origins);
   });
