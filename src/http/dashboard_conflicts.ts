@@ -1,11 +1,13 @@
 /** Supplies the dashboard's conflicts at a cost that depends neither on the size of the log nor on that of its rows. */
+import type { Database } from "../core/database_interface.ts";
 import { formatBytes, formatCommand, quoteShellWord } from "../core/format.ts";
 import { ConflictContext } from "../node/admin/conflict_context.ts";
 import { describeConflict, formatRuns, listDifferences, listNotes, nameRow } from "../node/admin/conflict_format.ts";
 import { type ConflictReport, toConflictReport } from "../node/admin/conflicts.ts";
 import { listUnresolvedConflicts, type LoggedConflict, readConflicts } from "../sqlite/metadata/conflicts.ts";
 import { ConflictScanCache } from "../sqlite/metadata/conflict_scan_cache.ts";
-import { withDatabase } from "../state/data_directory.ts";
+import { toCommandError } from "../state/data_directory.ts";
+import { readForReport } from "../state/report_connection.ts";
 import { SqlText, type SqlValue, type TableChanges } from "../wire/change.ts";
 import type { Conflict } from "./page/state.ts";
 
@@ -31,18 +33,24 @@ export class DashboardConflicts {
   read(): ShownConflict[] {
     const start = performance.now();
     const isRefresh = start >= this.refreshAt;
-    this.shown = withDatabase(this.dbPath, { readOnly: true, busyTimeoutMs: 0 }, (db) => {
-      const shown = new Map<string, ShownConflict>();
-      let context: ConflictContext | undefined;
-      for (const { id, version } of this.newest.read(db, start)) {
-        const conflict = (isRefresh ? undefined : this.shown.get(version)) ??
-          readConflicts(db, { id }).map((found) => this.format(found, context ??= new ConflictContext(db)))[0];
-        if (conflict !== undefined) shown.set(version, conflict);
-      }
-      return shown;
-    });
+    try {
+      this.shown = readForReport(this.dbPath, 0, (db) => this.readNewest(db, start, isRefresh));
+    } catch (error) {
+      throw toCommandError(this.dbPath, error);
+    }
     if (isRefresh) this.refreshAt = start + (performance.now() - start) / MAX_REFRESH_SHARE;
     return [...this.shown.values()];
+  }
+
+  private readNewest(db: Database, now: number, isRefresh: boolean): Map<string, ShownConflict> {
+    const shown = new Map<string, ShownConflict>();
+    let context: ConflictContext | undefined;
+    for (const { id, version } of this.newest.read(db, now)) {
+      const conflict = (isRefresh ? undefined : this.shown.get(version)) ??
+        readConflicts(db, { id }).map((found) => this.format(found, context ??= new ConflictContext(db)))[0];
+      if (conflict !== undefined) shown.set(version, conflict);
+    }
+    return shown;
   }
 
   private format({ renumbered, ...conflict }: LoggedConflict, context: ConflictContext): ShownConflict {

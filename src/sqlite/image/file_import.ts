@@ -55,9 +55,10 @@ export class FileImport {
   constructor(private readonly db: Database, path: string, prefersImage: boolean) {
     db.prepare("ATTACH ? AS source").run(path);
     const [present, wanted] = [readObjects(db, "main"), this.wanted = readObjects(db, "source")];
+    const copiesMigrations = mayCopyMigrations(db);
     // Where the schema is local, another spelling is no reason to refuse the file.
     const spell = (object: SchemaObject) =>
-      mayCopyMigrations(db) ? listSpellings(identifyByName([object])).map(({ value }) => value) : [];
+      copiesMigrations ? listSpellings(identifyByName([object])).map(({ value }) => value) : [];
     const define = (object: SchemaObject) =>
       prefersImage
         ? object.sql
@@ -68,7 +69,7 @@ export class FileImport {
     const [before, after] = [listTables(present), listTables(wanted)];
     this.schemaChanges = [...listTables([...this.obsolete, ...added])].sort()
       .map((table) => ({ table, action: !before.has(table) ? "create" : after.has(table) ? "redefine" : "drop" }));
-    this.mayMigrate = prefersImage || (this.schemaChanges.length > 0 && mayCopyMigrations(db));
+    this.mayMigrate = prefersImage || (this.schemaChanges.length > 0 && copiesMigrations);
     const shadows = this.shadows = readShadowTables(db, "source");
     const indexed = [...new Set(shadows.values())].flatMap((index) => listIndexedTables(wanted, index));
     for (const table of wanted.filter(isStoredTable)) {

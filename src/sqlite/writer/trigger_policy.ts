@@ -78,6 +78,8 @@ export class TriggerPolicy {
   private readonly stubs: Set<string>;
   private readonly policies = new Map<string, TablePolicy>();
   private readonly triggers: ReadonlyMap<string, Trigger>;
+  /** The analysis of each table visits all triggers that are known so far. */
+  private readonly parsed = new Map<string, TriggerParts | undefined>();
   /** True if the next row to fire a guard trigger is the one that Marmot itself is writing. */
   private armed = false;
 
@@ -245,7 +247,7 @@ export class TriggerPolicy {
     const silenced = !this.writesUnreplicatedTable(effects);
     if (silenced) this.silenced.add(name);
     const trigger = this.triggers.get(name);
-    const parts = trigger === undefined ? undefined : parseTriggerSql(trigger.sql);
+    const parts = trigger && getOrCreate(this.parsed, name, () => parseTriggerSql(trigger.sql));
     if (parts !== undefined && !this.omittedSelects.has(name)) this.silenceSelects(trigger!, parts, silenced);
     for (const target of effects.changes) this.createGuards(target);
   }

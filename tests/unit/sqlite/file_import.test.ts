@@ -85,3 +85,22 @@ test("tables with the same columns are told apart by name", async () => {
   transaction(db, "IMMEDIATE", () => new FileImport(db, source.path, false).apply());
   assert.deepEqual(dump(db.path), dump(source.path));
 });
+
+test("a comparison scans the schema equally often for few and for many tables", async () => {
+  const countScans = async (tables: number) => {
+    await using folder = await tempFolder();
+    const source = folder.file("source.db");
+    using db = openDatabase(source);
+    db.exec("PRAGMA synchronous = OFF");
+    for (let index = 0; index < tables; index++) db.exec(`CREATE TABLE t${index}(id INTEGER PRIMARY KEY)`);
+    const prepare = db.prepare.bind(db);
+    let scans = 0;
+    db.prepare = (sql) => {
+      if (sql.includes("sqlite_schema")) scans++;
+      return prepare(sql);
+    };
+    assert.equal(new FileImport(db, source, false).changed.size, 0);
+    return scans;
+  };
+  assert.equal(await countScans(20), await countScans(2));
+});

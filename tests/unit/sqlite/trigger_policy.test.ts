@@ -109,3 +109,23 @@ test("an application function parks only the tables whose changes would call it"
     db.close();
   }
 });
+
+test("a trigger is parsed once, however many tables are analyzed after its own", () => {
+  using db = openDatabase(":memory:");
+  for (const name of ["a", "b", "c"]) db.exec(`CREATE TABLE ${name}(id INTEGER PRIMARY KEY, v)`);
+  db.exec("CREATE TRIGGER touch AFTER UPDATE ON a BEGIN UPDATE a SET v = 1 WHERE id = NEW.id; END");
+  const schema = readSchema(db, false);
+  const [trigger] = schema.triggers;
+  let reads = 0;
+  const counted = {
+    ...trigger!,
+    get sql() {
+      reads++;
+      return trigger!.sql;
+    },
+  };
+  const policy = new TriggerPolicy(db, { ...schema, triggers: [counted] }, schema.tables);
+  const policies = ["a", "b", "c"].map((name) => policy.getTablePolicy(schema.tables.get(name)!));
+  assert.deepEqual(policies.map(({ hasTriggers }) => hasTriggers), [true, false, false]);
+  assert.equal(reads, 1);
+});

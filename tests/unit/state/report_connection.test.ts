@@ -3,6 +3,9 @@ import assert from "node:assert/strict";
 import { renameSync } from "node:fs";
 import { test } from "node:test";
 import type { Database } from "../../../src/core/database_interface.ts";
+import { MarmotError } from "../../../src/core/errors.ts";
+import { DashboardConflicts } from "../../../src/http/dashboard_conflicts.ts";
+import { createInternalTables } from "../../../src/sqlite/catalog/internal_tables.ts";
 import { BusyError, openDatabase } from "../../../src/sqlite/driver/connection.ts";
 import { readForReport, shareWithReports } from "../../../src/state/report_connection.ts";
 import { memoryCluster } from "../../harness/in_process/memory_cluster.ts";
@@ -23,6 +26,21 @@ test("reports open no connection while the node runs", async () => {
   assert.equal(countConnections(), 1);
   await member.stop();
   assert.equal(countConnections(), 2);
+});
+
+test("the dashboard reads its conflicts on the node's connection", async () => {
+  await using folder = await tempFolder();
+  createDatabase(folder.file("a.db"), "old");
+  using own = openDatabase(folder.file("a.db"));
+  createInternalTables(own, new Set());
+  using sharing = new DisposableStack();
+  sharing.defer(shareWithReports(own));
+  const conflicts = new DashboardConflicts(own.path);
+  assert.deepEqual(conflicts.read(), []);
+  own.prepare = () => {
+    throw new BusyError("database is locked");
+  };
+  assert.throws(() => conflicts.read(), (error) => error instanceof MarmotError && error.cause instanceof BusyError);
 });
 
 test("a report uses a new connection to wait for a lock, during a maintenance, and for a replaced file", async () => {
