@@ -27,8 +27,8 @@ const MAX_SHOWN_LENGTH = 100;
 const MAX_SQLITE_ROW_BYTES = 1_000_000_000;
 /** Publishing a row never takes less memory than this, even if it compresses well. A row that may fit is not held. */
 const LEAST_MEMORY = { copies: 3, otherBytes: 50_000_000 };
-/** This suffices for a node and its broker to publish or apply a row. */
-const AMPLE_MEMORY = { copies: 5, otherBytes: 100_000_000 };
+/** This suffices for a node and one of three brokers to publish, apply or update a row. */
+const AMPLE_MEMORY = { copies: 7, otherBytes: 150_000_000 };
 
 /** Reading has reached an entry that must wait. */
 export class OversizedRowError extends Error {}

@@ -7,6 +7,8 @@ const INITIAL_CAPACITY_BYTES = 16 * 1024;
 const MAX_RETAINED_BYTES = 4 * 1024 * 1024;
 /** A buffer doubles when it is full, but grows by at most this much unless a single write needs more. */
 const MAX_GROWTH_BYTES = 256 * 1024 * 1024;
+/** The spare room after such a write, relative to the total. Without it, the next value would cause another copy. */
+const SPARE_SHARE = 1 / 8;
 /** Up to this size, a loop copies faster than `TypedArray.set`. */
 const MAX_LOOP_COPY_BYTES = 48;
 
@@ -32,7 +34,8 @@ export class ByteWriter {
   private grow(needed: number): void {
     if (needed > this.maxBytes) throw new RangeError(`Cannot encode changes: they exceed ${this.maxBytes} bytes`);
     const nextCapacity = this.bytes.length + Math.min(this.bytes.length, MAX_GROWTH_BYTES);
-    const grown = new Uint8Array(Math.min(this.maxBytes, Math.max(needed, nextCapacity)));
+    const withSpare = Math.ceil(needed * (1 + SPARE_SHARE));
+    const grown = new Uint8Array(Math.min(this.maxBytes, Math.max(withSpare, nextCapacity)));
     grown.set(this.written);
     this.bytes = grown;
     this.view = new DataView(grown.buffer);

@@ -50,8 +50,8 @@ const COMPRESS_MAX_RATIO = 0.9;
 const SAMPLED_MIN_BYTES = 8 * 1024 * 1024;
 const SAMPLE_SLICES = 32;
 const SAMPLE_SLICE_BYTES = 32 * 1024;
-/** The increment by which the output buffer grows during decompression. */
-const DECOMPRESS_CHUNK_BYTES = 1024 * 1024;
+/** The smallest output buffer that zlib accepts. */
+const MIN_CHUNK_BYTES = 64;
 
 /** The maximum size of the frame header: the kind and three varints of up to 8 bytes. */
 const MAX_FRAME_HEADER_BYTES = 25;
@@ -391,7 +391,8 @@ function splitSections(frame: Uint8Array): Sections {
 function decompressValues({ kind, size, packed }: PackedValues): Uint8Array {
   if (kind === KIND_RAW) return packed;
   // Limit the output and check its length, because a truncated zstd frame decompresses without an error.
-  const options = { maxOutputLength: size, chunkSize: Math.max(64, Math.min(size, DECOMPRESS_CHUNK_BYTES)) };
+  // A single chunk with a spare byte needs no concatenation, which would copy the values.
+  const options = { maxOutputLength: size, chunkSize: Math.max(MIN_CHUNK_BYTES, size + 1) };
   let values: Uint8Array;
   try {
     values = zstdDecompressSync(packed, options);

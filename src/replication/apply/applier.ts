@@ -371,12 +371,14 @@ export class Applier {
     shard: number,
     delivery: Delivery,
     payload: Uint8Array,
-    { localEntries, needsDecoding, items: decoded }: PreparedFrame,
+    { localEntries, needsDecoding, items: decoded, bytes }: PreparedFrame,
     tx: ApplyTransaction,
   ): void {
     const mustDecode = needsDecoding || this.preparer.mustDecodeAll(shard);
     const decode = () => decodeItems(delivery.message.kind, payload);
     const items = mustDecode ? decoded ?? decode() : [];
+    // Decompression leaves a copy behind, and SQLite is about to make two more.
+    makeRoomForBuffer(bytes);
     this.trackOvertakenRows(delivery, tx, () => mustDecode ? items : decode());
     if (localEntries !== undefined) {
       const readTables = () =>

@@ -5,8 +5,9 @@ import { randomBytes } from "node:crypto";
 import { test } from "node:test";
 import { LocalEntries } from "../../../src/replication/apply/acknowledgements.ts";
 import { LARGE_BUFFER_BYTES } from "../../../src/runtime/buffer_collector.ts";
+import { ByteWriter } from "../../../src/wire/bytes.ts";
 import { OP_INSERT } from "../../../src/wire/change.ts";
-import { encodeFrame } from "../../../src/wire/frame_codec.ts";
+import { encodeFrame, MAX_SECTION_BYTES } from "../../../src/wire/frame_codec.ts";
 import { VERIFY_SHAPE } from "../../../src/wire/verify_codec.ts";
 import { type CoreMember, corePair } from "../../harness/in_process/core_pair.ts";
 
@@ -48,7 +49,7 @@ test("a row that does not fit into memory stays pending with a fault, until the 
   assert.equal(problem?.code, "changes_held");
   assert.match(
     problem.reason,
-    /t has a row of 8\.89 MB, which does not fit into 70(\.0)? MB of memory\. Give every node 144 MB/,
+    /t has a row of 8\.89 MB, which does not fit into 70(\.0)? MB of memory\. Give every node 212 MB/,
   );
   assert.deepEqual([a, b].map((member) => member.rows("SELECT id FROM t").flat()), [[1, 2, 3], [3]]);
   a.crash();
@@ -69,6 +70,14 @@ test("the entries that a frame acknowledges do not keep its values in memory", a
   const entries = new LocalEntries(pair.a.node.engine.mapping, frame);
   assert.equal(entries.count, 1);
   assert.deepEqual(Object.values(entries).filter(ArrayBuffer.isView), []);
+});
+
+test("the values after a large one are encoded without copying it again", () => {
+  const writer = new ByteWriter(MAX_SECTION_BYTES);
+  writer.raw(new Uint8Array(LARGE_BYTES));
+  const { bytes } = writer;
+  writer.raw(new Uint8Array(100_000));
+  assert.ok(writer.bytes === bytes);
 });
 
 test("compresses a large value only if that makes it smaller", () => {
