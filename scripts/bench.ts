@@ -38,6 +38,7 @@ import { measureWriteFactor, SITE } from "./bench/scenarios/site.ts";
 import { SNAPSHOTS } from "./bench/scenarios/snapshots.ts";
 import { SUSTAINED } from "./bench/scenarios/sustained.ts";
 import { TOGETHER } from "./bench/scenarios/together.ts";
+import { WIDTH } from "./bench/scenarios/width.ts";
 import { INSERT } from "./bench/scenarios/writes.ts";
 import { ensureNatsServer } from "./nats_server.ts";
 import {
@@ -62,6 +63,7 @@ const PUBLISHED_SCENARIOS: readonly Scenario[] = [
   RUNTIMES,
   SNAPSHOTS,
   LARGE,
+  WIDTH,
   MEMORY,
   DEVICE,
   FLEET,

@@ -22,7 +22,7 @@ Options (those marked with ... can be repeated):
   --quick                    use a reduced workload
   --large                    add the sizes that take hours
   --size GB                  the size of the database in "large", which needs 15 times that on disk (default: 0.5)
-  --rounds N                 number of rounds (default: ${ROUNDS}, or ${QUICK_ROUNDS} with --quick; 1 for "large", "device" and "fleet")
+  --rounds N                 number of rounds (default: ${ROUNDS}, or ${QUICK_ROUNDS} with --quick; 1 for "large", "width", "device" and "fleet")
   --runtime deno|bun...      measure Marmot on this runtime (default: deno, unless --program is given)
   --program PATH...          measure a compiled executable
   --checkout NAME=FOLDER...  also measure another checkout in each round

@@ -10,16 +10,27 @@ const KB_PER_MB = 1024;
 /** Field indexes in /proc/PID/stat, counted after the process name because the name may contain spaces. */
 const UTIME = 11;
 const STIME = 12;
+const CUTIME = 13;
+const CSTIME = 14;
 /** The indexes of the idle and iowait fields in the first line of /proc/stat. */
 const IDLE_FIELDS = [3, 4];
 /** Excludes the guest fields, which are already included in user and nice. */
 const COUNTED_FIELDS = 8;
 
 /** Returns the user and system CPU time of a process, including exited threads. The resolution is 10 ms. */
-export async function readCpuSeconds(pid: number): Promise<number> {
+export function readCpuSeconds(pid: number): Promise<number> {
+  return readStatSeconds(pid, UTIME, STIME);
+}
+
+/** Returns the user and system CPU time of the children of a process that have exited. */
+export function readChildCpuSeconds(pid: number): Promise<number> {
+  return readStatSeconds(pid, CUTIME, CSTIME);
+}
+
+async function readStatSeconds(pid: number, userField: number, systemField: number): Promise<number> {
   const stat = await readFile(`/proc/${pid}/stat`, "utf8");
   const fields = stat.slice(stat.lastIndexOf(")") + 2).split(" ");
-  return (Number(fields[UTIME]) + Number(fields[STIME])) / TICKS_PER_SECOND;
+  return (Number(fields[userField]) + Number(fields[systemField])) / TICKS_PER_SECOND;
 }
 
 /** Returns the CPU seconds of each live thread by thread ID, with the nanosecond resolution that idle nodes need. */

@@ -126,6 +126,11 @@ const TABLES: Readonly<Record<string, Table>> = {
       ...figures({ referenceTime: "Reference", stepFactor: "Marmot ÷ reference", stepMemory: "Memory" }),
     ],
   },
+  width: {
+    scenario: "width",
+    heading: "Sizes: step",
+    columns: figures({ usualCpu: "Usual", tenfoldCpu: "Tenfold", growth: "Tenfold ÷ usual", stepMemory: "Memory" }),
+  },
   memory: {
     scenario: "memory",
     heading: "Data",

@@ -42,11 +42,11 @@ export class BlogCluster extends NodeGroup {
   }
 
   /** Prepares the next node. The returned function starts it and waits until it is connected; `attach` follows that. */
-  async prepareNode(): Promise<{ start(): Promise<void>; attach(): Promise<void> }> {
+  async prepareNode(flags: readonly string[] = []): Promise<{ start(): Promise<void>; attach(): Promise<void> }> {
     const [index, program] = [this.members.length, this.system.program!];
     const path = await this.locate(index);
     const address = this.addresses[index] = `127.0.0.1:${await freePort()}`;
-    const command = [...program, "--db-path", path, "--broker-addr", address];
+    const command = [...program, "--db-path", path, "--broker-addr", address, ...flags];
     if (index > 0) command.push("--join", await invite(program, await this.locate(0), this.addresses[0]!));
     return {
       start: async () => void await (this.programs[index] = await startProgram(command)).waitFor(CONNECTED, WAIT),
@@ -90,6 +90,12 @@ export class BlogCluster extends NodeGroup {
       memory = Math.max(memory, ...await Promise.all(this.programs.map(({ pid }) => readPrivateMegabytes(pid))));
       if (seconds !== undefined) return { seconds, memory };
     }
+  }
+
+  /** Includes a node that is still starting, but none that `stopNodes` has stopped. */
+  protected listRunningPids(): number[] {
+    const isRunning = (index: number) => index >= this.members.length || this.node(index).process !== undefined;
+    return this.programs.filter((_, index) => isRunning(index)).map(({ pid }) => pid);
   }
 
   protected override async stopBrokers(): Promise<void> {
