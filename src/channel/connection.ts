@@ -10,11 +10,13 @@ import process from "node:process";
 import type { Writable } from "node:stream";
 import { halfClose } from "../runtime/half_close.ts";
 
+export type SocketEvent = "readable" | "error" | "end" | "close";
+
 /** What a connection uses of a `node:net` socket. */
 export interface Socket {
   readonly writableEnded: boolean;
   readonly remoteAddress?: string | undefined;
-  on(event: "readable" | "error" | "end" | "close", listener: () => void): unknown;
+  on(event: SocketEvent, listener: () => void): unknown;
   read(): Buffer | null;
   write(data: Buffer, onWritten: () => void): unknown;
   end(onEnded?: () => void): unknown;

@@ -5,12 +5,14 @@ import { sleepUnlessAborted } from "../../core/async.ts";
 import type { ApplicationState } from "../../core/proxy_report.ts";
 import type { Clock } from "../../core/runtime_interface.ts";
 import { isLoopback } from "../../http/auth.ts";
+import { connectBunSocket, HAS_BUN_SOCKETS } from "./bun_socket.ts";
 import { connectDenoSocket, HAS_DENO_SOCKETS } from "./deno_socket.ts";
 import { HttpError, readResponseHead, toBytes } from "./http.ts";
 import { connectRepeatedly } from "./repeated_connect.ts";
 import type { ProxySettings } from "./settings.ts";
 
 export const HEALTH_PATH = "/.marmot/health";
+const HAS_CHEAP_SOCKETS = HAS_DENO_SOCKETS || HAS_BUN_SOCKETS;
 /** How long an application counts as starting, and how long a request that arrives in that time waits for it. */
 const START_MS = 30_000;
 /** How long requests wait for an application that has stopped listening, or for the lease that lets it start. */
@@ -152,7 +154,7 @@ export class ApplicationMonitor {
   /** Like `connect`, but also to a process that gets no requests yet. */
   async open(sends: "heads" | "bodies", isLeased = false): Promise<Connection> {
     const { target } = this.settings;
-    const attempt = () => sends === "heads" && HAS_DENO_SOCKETS ? this.openCheaply() : Connection.open(target, true);
+    const attempt = () => sends === "heads" && HAS_CHEAP_SOCKETS ? this.openCheaply() : Connection.open(target, true);
     try {
       const connection = await (isLeased && isLoopback(target) ? connectRepeatedly(attempt) : attempt());
       this.refusal = undefined;
@@ -221,7 +223,8 @@ export class ApplicationMonitor {
     const { resolved, settings: { target } } = this;
     if (resolved !== undefined && this.clock.now() < resolved.until) {
       try {
-        return new Connection(await connectDenoSocket(resolved.address, target.port));
+        const connect = HAS_BUN_SOCKETS ? connectBunSocket : connectDenoSocket;
+        return new Connection(await connect(resolved.address, target.port));
       } catch (error) {
         // A name may have another address now.
         if (resolved.address === target.host) throw error;

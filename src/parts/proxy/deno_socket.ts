@@ -5,6 +5,7 @@
  */
 import { Buffer } from "node:buffer";
 import process from "node:process";
+import type { SocketEvent } from "../../channel/connection.ts";
 import type { NativeConnection } from "../../runtime/tls_interface.ts";
 
 export const HAS_DENO_SOCKETS: boolean = process.versions.deno !== undefined;
@@ -13,8 +14,6 @@ const BUFFER_BYTES = 65_536;
 const MAX_SPARE_BUFFERS = 16;
 /** The read buffers of closed sockets. */
 const spareBuffers: Uint8Array<ArrayBuffer>[] = [];
-
-type SocketEvent = "readable" | "error" | "end" | "close";
 
 /** The part of `Deno.TcpConn` that the socket uses. */
 interface TcpConnection extends Pick<NativeConnection, "read" | "write" | "closeWrite"> {

@@ -14,6 +14,7 @@ import { createGatewayCertificates } from "../../../src/broker/gateway/certifica
 import { Connection } from "../../../src/channel/connection.ts";
 import { openAddress } from "../../../src/channel/protocol.ts";
 import { GATEWAY_SERVER_NAME } from "../../../src/nats/address.ts";
+import { connectBunSocket, HAS_BUN_SOCKETS } from "../../../src/parts/proxy/bun_socket.ts";
 import { connectDenoSocket, HAS_DENO_SOCKETS } from "../../../src/parts/proxy/deno_socket.ts";
 import { LISTEN_BACKLOG } from "../../../src/runtime/listen_backlog.ts";
 import { splice } from "../../../src/runtime/splice.ts";
@@ -43,11 +44,14 @@ async function listen(accept: (socket: Socket) => unknown, path?: string) {
 
 type Open = (address: NetConnectOpts) => Promise<Connection>;
 
-const openNative: Open = async (address) =>
-  new Connection(await connectDenoSocket(host, (address as { port: number }).port));
+function openWith(connectSocket: typeof connectBunSocket): Open {
+  return async (address) => new Connection(await connectSocket(host, (address as { port: number }).port));
+}
+
 const CLIENTS: Record<string, Open> = {
   "node:net": Connection.open,
-  ...HAS_DENO_SOCKETS && { "Deno's API": openNative },
+  ...HAS_DENO_SOCKETS && { "Deno's API": openWith(connectDenoSocket) },
+  ...HAS_BUN_SOCKETS && { "Bun's API": openWith(connectBunSocket) },
 };
 
 /** Returns the two ends of a connection, which outlives its listener. */
@@ -141,17 +145,22 @@ test("so does a TLS tunnel, which selects a protocol and refuses an unknown auth
   }
 });
 
-test("a peer that does not read stops the writer, and one that leaves releases it", async () => {
-  using pair = await openPair();
-  const isAccepted = () => Promise.race([pair.server.write(DATA.subarray(0, MIB)).then(() => true), sleep(200, false)]);
-  for (let count = 0; await isAccepted(); count++) assert.ok(count < 128, "the runtime buffers without a limit");
-  pair.client.destroy();
-  await pair.server.write(DATA);
-  while (!pair.server.isClosed) await sleep(1);
-  assert.equal(pair.server.isBroken, true);
-});
-
 for (const [api, open] of Object.entries(CLIENTS)) {
+  test(`with ${api}, a peer that does not read stops the writer, and one that leaves releases it`, async () => {
+    using pair = await openPair(open);
+    const isAccepted = () =>
+      Promise.race([pair.server.write(DATA.subarray(0, MIB)).then(() => true), sleep(200, false)]);
+    for (let count = 0; await isAccepted(); count++) assert.ok(count < 128, "the runtime buffers without a limit");
+    pair.client.destroy();
+    await pair.server.write(DATA);
+    while (!pair.server.isClosed) await sleep(1);
+    assert.equal(pair.server.isBroken, true);
+  });
+
+  test(`with ${api}, a port without a listener refuses the connection`, async () => {
+    await assert.rejects(open({ host, port: await freePort() }), { code: "ECONNREFUSED" });
+  });
+
   test(`with ${api}, a half-closed connection still carries the response, and closing loses no data`, async () => {
     using pair = await openPair(open);
     const { client, server } = pair;
