@@ -337,9 +337,10 @@ export class CommitWatcher {
   /** Returns the longest sleep between steps. Some checks are rate-limited, so a second step follows each commit. */
   getStepDelayMs(now: number): number {
     this.watchingSince ??= now;
-    if (this.needsValidation) return VALIDATION_POLL_INTERVAL_MS;
     const followUpMs = this.lastCommits.external + POLL_INTERVAL_MS - now;
-    return followUpMs > 0 ? followUpMs : timeUntilTick(now, IDLE_POLL_INTERVAL_MS);
+    const delayMs = followUpMs > 0 ? followUpMs : timeUntilTick(now, IDLE_POLL_INTERVAL_MS);
+    if (!this.needsValidation) return delayMs;
+    return Math.min(delayMs, Math.max(VALIDATION_POLL_INTERVAL_MS, this.nextValidationAt - now));
   }
 
   /** Returns how long to wait for a file event before calling `mayHaveChanged`, in milliseconds. */

@@ -1,5 +1,6 @@
 /** Tests how the commit watcher adapts file watching and scan frequency to the write rate. */
 import assert from "node:assert/strict";
+import { utimesSync } from "node:fs";
 import { test } from "node:test";
 import { CommitWatcher } from "../../../../src/replication/capture/commit_watcher.ts";
 import type { Runtime } from "../../../../src/core/runtime_interface.ts";
@@ -173,6 +174,26 @@ test("the polls after a write request slow down until the next request or commit
   assert.deepEqual([400, 800].map((now) => watcher.getServingIntervalMs(now)), [50, 250]);
   watcher.recordRequest(800);
   assert.equal(watcher.getServingIntervalMs(800), 50);
+});
+
+test("a validation that write requests have postponed needs no step until it is due", async () => {
+  await using folder = await tempFolder();
+  using app = openDatabase(folder.file("app.db"));
+  app.exec("PRAGMA journal_mode = WAL; CREATE TABLE t(v)");
+  using db = openDatabase(app.path);
+  const watcher = new CommitWatcher(db);
+  const delayAt = (now: number) => {
+    watcher.recordRequest(now);
+    assert.equal(watcher.isReplaced(now), false);
+    watcher.pollForCommit(now);
+    return watcher.getStepDelayMs(now);
+  };
+  assert.equal(delayAt(0), 250);
+  utimesSync(db.path, 1, 1);
+  assert.deepEqual([300, 350].map(delayAt), [50, 650]);
+  // The validation at 350 postpones the next one until 1,350.
+  utimesSync(db.path, 2, 2);
+  assert.deepEqual([400, 1_000, 1_350].map(delayAt), [600, 350, 650]);
 });
 
 test("an idle database is polled often only while its commits keep arriving without an event", async () => {
