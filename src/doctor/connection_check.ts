@@ -27,8 +27,12 @@ export async function checkConnections(
   runtime: CheckRuntime,
   signal: AbortSignal,
 ): Promise<Observations> {
-  const costMs = Math.min(...Array.from({ length: MEASUREMENTS }, () => timeConnection(dbPath, runtime.clock)));
-  if (costMs < SIGNIFICANT_MS || !await isOpenedRepeatedly(dbPath, runtime, signal)) return {};
+  const measure = () => timeConnection(dbPath, runtime.clock);
+  // Each measurement parses the schema, so only a likely finding is worth the others.
+  const firstMs = measure();
+  if (firstMs < SIGNIFICANT_MS || !await isOpenedRepeatedly(dbPath, runtime, signal)) return {};
+  const costMs = Math.min(firstMs, ...Array.from({ length: MEASUREMENTS - 1 }, measure));
+  if (costMs < SIGNIFICANT_MS) return {};
   return { frequent_connections: [{ detail: `each new connection takes ${costMs.toFixed(1)} ms` }] };
 }
 

@@ -55,6 +55,17 @@ test("does not watch a database whose connections are cheap", async () => {
   assert.deepEqual(await check({ costMs: 0.5 }), { findings: [], pauses: 0 });
 });
 
+test("times only one connection if the application keeps its own open", NEEDS_INOTIFY, async () => {
+  await using folder = await tempFolder();
+  const path = folder.file("app.db");
+  using kept = new DatabaseSync(path);
+  kept.exec("PRAGMA journal_mode = WAL; CREATE TABLE page(id INTEGER PRIMARY KEY)");
+  let clockReadings = 0;
+  const clock = { now: () => 7 * ++clockReadings, sleep: () => Promise.resolve() };
+  assert.deepEqual(await checkConnections(path, { clock, openings: watchFileOpens }, new AbortController().signal), {});
+  assert.equal(clockReadings, 2);
+});
+
 /** Serves `requests` in each of 20 intervals. Returns the logged messages and the number of checks. */
 async function serve(requests: number, reconnects: boolean) {
   await using folder = await tempFolder();
