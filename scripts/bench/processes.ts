@@ -1,6 +1,7 @@
 /** Reads the CPU time and memory usage of processes, and the machine's total CPU time, from /proc. */
 import { readdir, readFile } from "node:fs/promises";
 import { setTimeout as sleep } from "node:timers/promises";
+import { errorCode } from "../../src/core/errors.ts";
 
 /** USER_HZ, the unit of /proc/PID/stat and /proc/stat. It is 100 on every Linux that Deno and Bun support. */
 const TICKS_PER_SECOND = 100;
@@ -74,6 +75,16 @@ export async function listProcessTree(pid: number): Promise<number[]> {
 
 export async function readProcessName(pid: number): Promise<string> {
   return (await readFile(`/proc/${pid}/comm`, "utf8")).trim();
+}
+
+/** Returns an empty name for a thread that has ended. */
+export async function readThreadName(pid: number, thread: string): Promise<string> {
+  try {
+    return (await readFile(`/proc/${pid}/task/${thread}/comm`, "utf8")).trim();
+  } catch (error) {
+    if (errorCode(error) === "ENOENT" || errorCode(error) === "ESRCH") return "";
+    throw error;
+  }
 }
 
 export interface MemoryUsage {

@@ -18,7 +18,7 @@ export const DOCUMENTS = ["docs/reference/benchmarks.md", "README.md"];
 const BLOCK = /<!-- (headline|runs|table [\w-]+) -->\n.*?<!-- end -->/gs;
 const NOT_MEASURED = "Not measured yet.\n";
 
-/** A table on the benchmark page. It has one row for each result of its scenario. */
+/** A table on the benchmark page. It has one row for each result of its scenario that has one of its figures. */
 interface Table {
   readonly scenario: string;
   /** The heading of the first column, which names the result. */
@@ -73,6 +73,18 @@ const TABLES: Readonly<Record<string, Table>> = {
       spreadColumn("Three nodes ÷ alone", "threeNodes"),
       figureColumn("Each node ÷ alone", "nodeShare"),
     ],
+  },
+  "scaling-loss": {
+    scenario: "scaling",
+    heading: "Thread",
+    columns: figures({
+      idleLoss: "Idle work",
+      readLoss: "Reads",
+      writeLoss: "Writes",
+      totalLoss: "Total",
+      readCpuTime: "Per read",
+      writeCpuTime: "Per write",
+    }),
   },
   connect: {
     scenario: "connect",
@@ -211,7 +223,8 @@ function renderBlock(name: string, reports: readonly Report[]): string | undefin
 
 function renderTable({ scenario, variants, heading, columns }: Table, reports: readonly Report[]): string | undefined {
   const results = (reports.find((report) => report.scenario === scenario)?.results ?? [])
-    .filter(({ variant }) => variants?.includes(variant) ?? true);
+    .filter(({ variant }) => variants?.includes(variant) ?? true)
+    .filter((result) => result.failures.length > 0 || columns.some(({ renderCell }) => renderCell(result) !== ""));
   if (results.length === 0) return undefined;
   const hasSeveralSystems = new Set(results.map(({ system }) => shortenSystem(system))).size > 1;
   const rows = results.map((result) => {

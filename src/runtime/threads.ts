@@ -36,6 +36,7 @@ export function defineThread<Data>(
   return (data) => {
     recoverWorkingDirectory();
     const file = typeof HAS_THREAD_BUNDLES === "undefined" ? new URL(url) : new URL(`${name}.js`, url);
-    return new Worker(file, { workerData: { marmotThread: name, data } satisfies ThreadStart<Data> });
+    // Bun shows the name in /proc, and so in tools such as `top`.
+    return new Worker(file, { name, workerData: { marmotThread: name, data } satisfies ThreadStart<Data> });
   };
 }

@@ -10,6 +10,8 @@ import { createBaseline, findRegressions } from "../../scripts/bench/check.ts";
 import { DOCUMENTS, loadReports, renderBlocks } from "../../scripts/bench/report.ts";
 import { Measurement } from "../../scripts/bench/results.ts";
 import { measureMixedRates } from "../../scripts/bench/scenarios/scaling.ts";
+import { divideLoss } from "../../scripts/bench/site/loss.ts";
+import { type ByThreadKind, mapThreadKinds } from "../../scripts/bench/site/thread_meter.ts";
 import {
   figureColumn,
   rateColumn,
@@ -85,6 +87,19 @@ test("a scaling measurement continues until its slower side has served enough re
   const rates = await measureMixedRates(sides.map((side) => [side]), { page: "/" }, { durationMs: 0, requests: 40 });
   assert.equal(Math.min(...sides.map(({ served }) => served)), 40);
   assert.deepEqual(rates.map((rate) => rate > 0), [true, true]);
+});
+
+test("a node's loss is divided by thread, and the application is charged only beyond its cost alone", () => {
+  const cores = (used: Partial<ByThreadKind>) => mapThreadKinds((kind) => used[kind] ?? 0);
+  const loss = divideLoss(
+    cores({ "Main thread": 1 }),
+    { cores: cores({ "Application": 13, "Main thread": 3 }), reads: 8, writes: 0, aloneCores: 13 },
+    { cores: cores({ "Application": 10, "Main thread": 6 }), reads: 4, writes: 2, aloneCores: 8 },
+  );
+  const parts = { idleLoss: 1 / 16, readLoss: 1 / 16, readCpuTime: 250 };
+  assert.deepEqual(loss.get("Main thread"), { ...parts, writeLoss: 4 / 16, totalLoss: 6 / 16, writeCpuTime: 2_000 });
+  assert.equal(loss.get("Application")!.totalLoss, 2 / 16);
+  assert.deepEqual(loss.get("Total"), { ...parts, writeLoss: 6 / 16, totalLoss: 8 / 16, writeCpuTime: 3_000 });
 });
 
 test("the benchmark page and README.md match the saved results", async () => {

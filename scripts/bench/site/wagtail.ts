@@ -10,6 +10,7 @@ import type { Server, WebApplication } from "./served_site.ts";
 
 export interface RealSite extends WebApplication {
   readonly name: string;
+  readonly isPersistent: boolean;
   /** The path of the page that visitors read. */
   readonly page: string;
 }
@@ -27,6 +28,7 @@ export async function prepareWagtail({ log }: Run): Promise<RealSite[]> {
   ];
   return [false, true].map((isPersistent) => ({
     name: isPersistent ? "persistent connections" : "a connection per request",
+    isPersistent,
     page: "/news/",
     createDatabase: (path) => copyFileSync(template, path),
     command: (port) => [
