@@ -180,6 +180,10 @@ export class LeaseProtocol implements LeaseSession {
     return this.fence.isIdle;
   }
 
+  get isLocked(): boolean {
+    return this.closed === undefined && this.lateCommits.isLocked;
+  }
+
   /** True if the ticket must be released before the next batch. */
   private get isReleaseDue(): boolean {
     const { intent, options: { link, engine: { publishers: [publisher] } } } = this;
@@ -457,14 +461,19 @@ export class LeaseProtocol implements LeaseSession {
     const { queue, turn, offers, obstacles: { isBlocked, allowsForwarding } } = this;
     const isReleasing = this.intent?.use === null ||
       (turn !== undefined && (turn.revokedInEpoch !== undefined || !turn.mayKeepLease(now)));
-    const { site, waiters, running } = this.options.lease;
-    const fault = turn !== undefined || waiters.size > 0 || offers.home.wantsLease(now)
-      ? site.findFault(now)
-      : undefined;
+    const { waiters, running } = this.options.lease;
+    const mayHold = turn !== undefined || waiters.size > 0 || offers.home.wantsLease(now);
+    const fault = mayHold ? this.findFault(now) : undefined;
     this.isLockedByCommand = fault === "locked" && running.values().some(isCommand);
     const delayMs = offers.step(now, { queue, isBlocked, allowsForwarding, isReleasing, fault, isIdle: this.isIdle });
     turn?.observeContention(offers.contendedSince);
     return delayMs;
+  }
+
+  /** An idle home must commit to every database before it starts work, so there a job's transaction counts at once. */
+  private findFault(now: number): WriteFault | undefined {
+    const { site } = this.options.lease;
+    return site.findFault(now) ?? (this.isIdle && this.offers.home.isHere(now) && site.isLocked ? "locked" : undefined);
   }
 
   /** Fails the work that would have to wait until an exclusive application on another node ends. */

@@ -27,6 +27,8 @@ export interface LinkedSession {
   readonly readConflicts: ReadConflicts;
   /** True while the database records that no leased work has run since the last confirmation. */
   readonly isIdle: boolean;
+  /** True if the application has a write transaction open. */
+  readonly isLocked: boolean;
   findLocalObstacle(now: number): Obstacle | undefined;
   findLocalFault(now: number): WriteFault | undefined;
   wake(): void;
@@ -290,6 +292,11 @@ export class SiteLink implements GuardedSite {
     if (this.isAuxiliary) return undefined;
     return this.listAll().map(({ lease }) => lease.session.findLocalFault(now)).find(Boolean) ??
       this.findAuxiliaryFiles()?.findFault();
+  }
+
+  /** True if the application is writing to any database of the site. Only Marmot writes to that of the files. */
+  get isLocked(): boolean {
+    return this.listAll().some(({ files, lease }) => files === undefined && lease.session.isLocked);
   }
 
   /** Call it when an obstacle or a fault of the files has begun or ended. */

@@ -4,7 +4,8 @@ import { copyFileSync, existsSync } from "node:fs";
 import { DatabaseSync } from "node:sqlite";
 import { test } from "node:test";
 import { startNode } from "../../../../src/node/node.ts";
-import type { LinkedFiles } from "../../../../src/replication/lease/site_link.ts";
+import { type LinkedFiles, SiteLink } from "../../../../src/replication/lease/site_link.ts";
+import type { NodeWriteLease } from "../../../../src/replication/lease/write_lease.ts";
 import { systemClock, systemRuntime } from "../../../../src/runtime/system_runtime.ts";
 import { readIdleRecord } from "../../../../src/sqlite/metadata/rewind_state.ts";
 import { encodeJson } from "../../../../src/wire/bytes.ts";
@@ -201,6 +202,25 @@ test("an idle home releases the lease before it publishes a write without the le
   cluster.a.app.exec("INSERT INTO t VALUES ('job')");
   await waitUntil("the job's row has arrived", () => cluster.b.listRows() === "job");
   assert.deepEqual(cluster.a.link.sent, ["release", "rows"]);
+});
+
+test("an idle home passes a request on at once while a job has locked another database of the site", async () => {
+  await using cluster = await startIdleHome();
+  const { a, b } = cluster;
+  const session = {
+    isLocked: false,
+    findLocalObstacle() {},
+    findLocalFault() {},
+    wake() {},
+    migrations: a.lease.session.migrations,
+  };
+  const auxiliary = new SiteLink({ session, waiters: new Set() } as unknown as NodeWriteLease);
+  auxiliary.follow(a.lease.site, "queue.db");
+  session.isLocked = true;
+  await assert.rejects(acquireForwarded(cluster), { reason: "moved" });
+  await cluster.waitUntilFree();
+  await (await b.lease.acquire(REQUEST)).release();
+  auxiliary.leave();
 });
 
 test("an idle home releases the lease for a command before the stream has stored its request", async () => {
