@@ -53,7 +53,9 @@ export class IdleTicket {
    */
   record(now: number, turn: Turn | undefined): number {
     const { fence, options: { lease, migrations } } = this;
-    if (fence.isIdle || lease.mayHaveUnconfirmed || lease.waiters.size > 0 || !migrations.allows("admit")) {
+    if (
+      fence.isIdleRecordCurrent || lease.mayHaveUnconfirmed || lease.waiters.size > 0 || !migrations.allows("admit")
+    ) {
       return Infinity;
     }
     const remainingMs = turn === undefined || lease.site.isAuxiliary ? 0 : turn.lastBusyAt + LINGER_MS - now;

@@ -7,7 +7,7 @@ import { startNode } from "../../../../src/node/node.ts";
 import { type LinkedFiles, SiteLink } from "../../../../src/replication/lease/site_link.ts";
 import type { NodeWriteLease } from "../../../../src/replication/lease/write_lease.ts";
 import { systemClock, systemRuntime } from "../../../../src/runtime/system_runtime.ts";
-import { readIdleRecord } from "../../../../src/sqlite/metadata/rewind_state.ts";
+import { readMetadata } from "../../../../src/sqlite/catalog/internal_tables.ts";
 import { encodeJson } from "../../../../src/wire/bytes.ts";
 import { decodeMessage } from "../../../../src/wire/message_codec.ts";
 import { memoryBroker, MemoryStream } from "../../../harness/doubles/memory_stream.ts";
@@ -169,11 +169,32 @@ test("a home that crashes while idle keeps what its application writes until the
   assert.equal(restarted.node.status().lease!.rewinds, 0);
 });
 
+test("the idle record names the present epoch, and one of an earlier epoch prevents no rewind", async () => {
+  await using cluster = await startIdleHome();
+  const { a, b } = cluster;
+  const { db, engine } = a.node["replication"]["parts"];
+  const outdated = `${a.node.id} ${engine.publishers[0]!.epoch}`;
+  assert.equal(readMetadata(db, "idle holder"), outdated);
+  engine.restartPublishers("a test");
+  await waitUntil(
+    "the record is renewed",
+    () => (cluster.announceHome(), readMetadata(db, "idle holder") !== outdated),
+  );
+  await cluster.waitUntilIdle();
+  assert.equal(readMetadata(db, "idle holder"), `${a.node.id} ${engine.publishers[0]!.epoch}`);
+  // Version 0.13 would leave the record in place while it runs work.
+  const restart = cluster.restartCopy(`INSERT INTO copy.t VALUES ('unconfirmed');
+    UPDATE copy.__marmot__node SET value = '${outdated}' WHERE name = 'idle holder'`);
+  await waitUntil("the lease is revoked", () => b.lease.holder === undefined);
+  const restarted = await restart();
+  await waitUntil("the node has rewound", () => restarted.node.status().lease?.rewinds === 1);
+});
+
 test("the idle record is synced, and so is its removal before work can write an upload", async () => {
   await using cluster = await startIdleHome();
   const { a } = cluster;
   const { db, durability } = a.node["replication"]["parts"];
-  const [syncs, readRecord] = [[] as string[], () => readIdleRecord(db, a.node.id) ? "idle" : "busy"];
+  const [syncs, readRecord] = [[] as string[], () => readMetadata(db, "idle holder") ? "idle" : "busy"];
   durability!.makeDurable = () => Promise.resolve(void syncs.push(readRecord()));
   db.walGuard!.syncWal = () => void syncs.push(readRecord());
   a.lease.site.attachFiles({ findFault: () => undefined, wake() {} } as LinkedFiles);
