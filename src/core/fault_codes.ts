@@ -83,7 +83,7 @@ export const FAULT_ERRORS = {
     remedy: () => "Compare the copy with the database, and repeat the missing writes.",
   },
   changes_held: {
-    title: () => "This node holds back writes that the cluster would not accept",
+    title: () => "This node holds back writes that it cannot publish",
     consequence: "They exist only on this node, which still receives the changes of the others.",
     remedy: () => "Correct the cause above, and keep this node's database. Marmot then publishes the writes.",
   },
