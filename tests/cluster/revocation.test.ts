@@ -39,7 +39,7 @@ test("lists and revokes an invitation that another node issued, with which a mem
   const b = await joinNode(cluster, "b");
   await waitForLog(b, / connected broker=/);
   const invitation = await marmot(cluster.a.path, ["invite", "--uses", "5"]);
-  const id = /is ([0-9a-f]{8})\./.exec(invitation.stderr)![1]!;
+  const id = /--revoke ([0-9a-f]{8})`/.exec(invitation.stderr)![1]!;
   const list = async () => (await marmot(b.path, ["invite", "--list"])).stdout;
   await waitUntil("the invitation is listed", async () => new RegExp(`${id} .*a\\.db +0 of 5`).test(await list()));
   await marmot(b.path, ["invite", "--revoke", "0".repeat(64)], EXIT.usage);
