@@ -5,7 +5,8 @@
  * string together with its length in bytes. A string whose UTF-8 length differs was truncated at a NUL, and a string
  * that contains U+FFFD may not have been valid UTF-8. In both cases the entry is read again as bytes.
  *
- * An entry with a large value is read alone, so that a backlog of them needs no more memory than one.
+ * An entry with a large value is read alone, so that a backlog of them needs no more memory than one. An update shares
+ * its unchanged large values with its before-image.
  */
 import { SqlText, type SqlValue } from "../../wire/change.ts";
 import type { Database, Row, Statement } from "../../core/database_interface.ts";
@@ -15,6 +16,7 @@ import { PREFIX } from "../catalog/introspect.ts";
 import { LazyStatement } from "../driver/lazy_statement.ts";
 import { LIMIT } from "../driver/quote.ts";
 import { exactColumns, readExact, type TextEncoding } from "../driver/values.ts";
+import { OP_BEFORE_IMAGE } from "./update_classifier.ts";
 
 /** The index of the first value in a result row, after seq, op and stamp. */
 const FIRST_VALUE_INDEX = 3;
@@ -67,20 +69,23 @@ export class EntryReader {
     private readonly encoding: TextEncoding,
   ) {
     this.asBytes = new LazyStatement(db, () => this.buildQuery(exactColumns(columns)));
-    const selectOne = (values: string) => `SELECT ${values} FROM ${log} AS l WHERE seq = ?`;
-    this.oneAsBytes = new LazyStatement(db, () => selectOne(`seq, op, stamp, ${exactColumns(columns)}`));
-    this.selectSizes = new LazyStatement(db, () => selectOne(columns.map((value) => `octet_length(${value})`).join()));
+    this.oneAsBytes = new LazyStatement(db, () => this.buildEntryQuery(columns));
+    const sizes = () => columns.map((value) => `octet_length(${value})`).join();
+    this.selectSizes = new LazyStatement(db, () => `SELECT ${sizes()} FROM ${log} AS l WHERE seq = ?`);
     this.asStrings = this.prepareStringQuery();
   }
 
   /** Returns the first `limit` entries and before-images with `after` < seq ≤ `to`, in order. */
   read(after: number, to: number, limit: number): StoredEntry[] {
     const { entries, isCut } = this.readSome(after, to, limit);
-    if (!isCut || entries.length === limit) return entries;
+    if (!isCut || entries.length >= limit) return entries.slice(0, limit);
     return [...entries, ...this.read(entries.at(-1)!.seq, to, limit - entries.length)];
   }
 
-  /** Like `read`, but stops before an entry with a large value, or after it if it is the first. `isCut` is true then. */
+  /**
+   * Like `read`, but stops before an entry with a large value, or after it if it is the first. `isCut` is true then. A
+   * large before-image comes with an update that shares a large value, even beyond the limit.
+   */
   readSome(
     after: number,
     to: number,
@@ -96,10 +101,38 @@ export class EntryReader {
     if (large === Infinity) return { entries: small, isCut: false };
     const entries = small.filter(({ seq }) => seq < large);
     if (entries.length > 0) return { entries, isCut: true };
-    const bytes = sum(this.selectSizes.get(BigInt(large))!.map(Number));
-    checkLarge?.(large, bytes);
-    makeRoomForBuffer(bytes);
-    return { entries: [this.readAsBytes(large)], isCut: true };
+    return { entries: this.readLarge(large, to, checkLarge), isCut: true };
+  }
+
+  private readLarge(seq: number, to: number, checkLarge: LargeEntryCheck | undefined): StoredEntry[] {
+    const prepareToLoad = (seq: number) => {
+      const sizes = this.selectSizes.get(BigInt(seq))!.map(Number);
+      checkLarge?.(seq, sum(sizes));
+      makeRoomForBuffer(sum(sizes));
+      return sizes;
+    };
+    const isShared = prepareToLoad(seq)
+      .map((bytes, column) => bytes >= LARGE_BUFFER_BYTES && seq < to && this.isUnchangedAfter(seq, column));
+    const first = this.readAsBytes(seq);
+    if (!isShared.includes(true)) return [first];
+    prepareToLoad(seq + 1);
+    const query = this.buildEntryQuery(this.columns.map((value, column) => isShared[column] ? "NULL" : value));
+    const update = this.decodeByteRow(this.db.prepare(query).get(BigInt(seq + 1))!);
+    const values = update.values.map((value, column) => isShared[column] ? first.values[column]! : value);
+    return [first, { ...update, values }];
+  }
+
+  /** Returns true if `seq` is a before-image, and its update has the same bytes in a column. */
+  private isUnchangedAfter(seq: number, column: number): boolean {
+    const [{ log }, value] = [this, this.columns[column]!];
+    const before = `SELECT ${value} AS old FROM ${log} AS l WHERE seq = ?1 AND op = ${OP_BEFORE_IMAGE}`;
+    const query = `SELECT 1 FROM (${before}) AS b, ${log} AS l
+      WHERE l.seq = ?1 + 1 AND l.op > 0 AND b.old = ${value} COLLATE BINARY`;
+    return this.db.prepare(query).get(BigInt(seq)) !== undefined;
+  }
+
+  private buildEntryQuery(columns: readonly string[]): string {
+    return `SELECT seq, op, stamp, ${exactColumns(columns)} FROM ${this.log} AS l WHERE seq = ?`;
   }
 
   private readSmall(after: number, to: number, limit: number): StoredEntry[] {

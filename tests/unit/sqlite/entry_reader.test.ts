@@ -8,6 +8,7 @@ import type { Database } from "../../../src/core/database_interface.ts";
 import { LARGE_BUFFER_BYTES } from "../../../src/runtime/buffer_collector.ts";
 import { openDatabase } from "../../../src/sqlite/driver/connection.ts";
 import { EntryReader } from "../../../src/sqlite/changelog/entry_reader.ts";
+import { OP_BEFORE_IMAGE } from "../../../src/sqlite/changelog/update_classifier.ts";
 import { Random } from "../../harness/runner/random.ts";
 import { tempFolder } from "../../harness/runner/tmp.ts";
 
@@ -116,4 +117,23 @@ test("reads an entry with a large value alone, and asks before it loads that", (
   assert.deepEqual(checked, [[2, LARGE_BUFFER_BYTES + 2], [4, LARGE_BUFFER_BYTES]]);
   assert.deepEqual(reader.read(0, 5, 10).map(({ seq }) => seq), [1, 2, 4, 5]);
   assert.deepEqual(reader.read(0, 5, 2).map(({ seq }) => seq), [1, 2]);
+});
+
+test("an update shares only the large values that it has not changed with its before-image", () => {
+  using db = openDatabase(":memory:");
+  const large = (last: string) => `CAST(zeroblob(${LARGE_BUFFER_BYTES}) || '${last}' AS BLOB)`;
+  const text = (last: string) => `CAST(${large(last)} AS TEXT)`;
+  db.exec(`CREATE TABLE log(seq INTEGER PRIMARY KEY, op, stamp, blob, text, changed COLLATE NOCASE, retyped, small);
+    INSERT INTO log VALUES
+      (1, ${OP_BEFORE_IMAGE}, 1, ${large("a")}, ${text("b")}, ${text("c")}, ${large("d")}, 1),
+      (2, 2, 2, ${large("a")}, ${text("b")}, ${text("C")}, ${text("d")}, 2),
+      (3, 2, 3, ${large("a")}, NULL, NULL, NULL, 3)`);
+  const reader = new EntryReader(db, "log", ["l.blob", "l.text", "l.changed", "l.retyped", "l.small"], "UTF-8");
+  const { entries: [before, update, ...others] } = reader.readSome(0, 3, 1);
+  assert.deepEqual(others, []);
+  const isShared = update!.values.map((value, column) => value === before!.values[column]);
+  assert.deepEqual(isShared, [true, true, false, false, false]);
+  assert.deepEqual([update], reader.readSome(1, 3, 1).entries);
+  assert.deepEqual(reader.readSome(0, 1, 9).entries, [before]);
+  assert.deepEqual(reader.read(0, 3, 1), [before]);
 });
