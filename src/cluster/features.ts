@@ -36,7 +36,7 @@ const FORMER_FEATURES = [
   "roles",
 ] as const;
 
-export type Feature = (typeof FEATURES | typeof FORMER_FEATURES)[number];
+export type Feature = typeof FEATURES[number];
 
 export const REPORTED_FEATURES: readonly string[] = [...FORMER_FEATURES, ...FEATURES];
 

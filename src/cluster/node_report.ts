@@ -20,8 +20,6 @@ import type { Role } from "../core/roles.ts";
 import { sum } from "../core/numbers.ts";
 import { REPORTED_FEATURES } from "./features.ts";
 
-export const LEAVING_FEATURE = "leaving";
-export const LEAVING_SHRINK_FEATURE = "leaving-shrink";
 /** Limits the size of a report. Changes to further tables stay parked on nodes that never had them. */
 const MAX_DROPPED_TABLES = 100;
 const MAX_FAULTS = 5;
@@ -168,5 +166,3 @@ export function selectReported(faults: readonly Fault[], { mayBeOffline }: Parti
     .filter(({ code }) => mayBeOffline === undefined || !SHARED_FAULTS.includes(code))
     .slice(0, MAX_FAULTS).map((fault) => ({ ...fault, cause: fault.cause.slice(0, MAX_CAUSE_LENGTH) }));
 }
-
-export { listNodesWithout } from "./features.ts";

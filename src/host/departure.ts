@@ -29,7 +29,7 @@ const LAST_NODE_MESSAGE = "the cluster ends with this node; to continue from the
 
 /** The steps that concern the node's broker and key. */
 export interface BrokerRole {
-  handOver(registry: Registry, signal: AbortSignal): Promise<void>;
+  handOver(signal: AbortSignal): Promise<void>;
   endAccess(registry: Registry): Promise<void>;
 }
 
@@ -77,7 +77,7 @@ export class Departure {
         return { node, broker, successors };
       }));
       this.begin("giving up its broker role", signal);
-      await this.retry(async () => await this.role()?.handOver(copied.at(-1)!.broker.registry, signal), signal);
+      await this.retry(async () => await this.role()?.handOver(signal), signal);
       signal.throwIfAborted();
       this.copied = copied;
     });

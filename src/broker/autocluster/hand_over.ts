@@ -33,8 +33,6 @@ export interface HandOverOptions {
   readonly key: string;
   readonly signal: AbortSignal;
   readonly local: Pick<LocalBroker, "server" | "isStarting" | "isStandalone">;
-  /** Rejects if a node's version cannot take part in a departure that shrinks the cluster. */
-  requireShrinkSupport(): Promise<void>;
   moveOnlyBroker(): void;
   stopBroker(): Promise<void>;
 }
@@ -82,7 +80,7 @@ export class BrokerHandOver {
     // The remaining broker restarts at the end of a shrink, which would interrupt the last steps of any node.
     if (single && cluster !== undefined) return false;
     if (local.isStandalone) {
-      if (cluster === undefined) await this.#passOnOnlyBroker(topology);
+      if (cluster === undefined) this.#passOnOnlyBroker(topology);
       return false;
     }
     if (!cluster?.members.some((member) => member.key === key)) return true;
@@ -98,26 +96,24 @@ export class BrokerHandOver {
     return false;
   }
 
-  async #passOnOnlyBroker({ offers }: BrokerTopology): Promise<void> {
+  #passOnOnlyBroker({ offers }: BrokerTopology): void {
     const now = systemClock.now();
     this.#aloneSince = offers.length > 0 ? undefined : this.#aloneSince ?? now;
     if (now - (this.#aloneSince ?? now) > LAST_BROKER_GRACE_MS) {
       throw new NoSuccessorError("no other node can take over the only broker");
     }
     if (offers.length === 0 || now < this.#shrinkAfter) return;
-    await this.options.requireShrinkSupport();
     this.options.moveOnlyBroker();
   }
 
   async #shrinkWithoutSpare(server: EmbeddedServer, topology: BrokerTopology): Promise<void> {
-    const { registry, key, requireShrinkSupport } = this.options;
+    const { registry, key } = this.options;
     const view = await this.#inspect(server, (inspector) => inspector.fetchView(false));
     if (view === undefined) return;
     const missing = topology.size - view.running.length;
     // A turn ahead of this one cannot end while a broker is missing.
     const isDue = missing > 0 || (missing === 0 && topology.leaving![0] === key);
     if (!isDue || (await findSpares(topology, view, 1)).length > 0) return;
-    await requireShrinkSupport();
     await updateTopology(registry, (current) => {
       const survivor = current.cluster?.ready && !current.single ? chooseSoleBroker(current, view) : undefined;
       return survivor === undefined ? current : withShrinkTo(current, survivor.key);

@@ -183,7 +183,7 @@ export class BrokerPeer {
   }
 
   /** Withdraws this node as a candidate, and has another node take over its broker. Rejects with the reason if none can. */
-  async handOver(requireShrinkSupport: () => Promise<void>, signal: AbortSignal): Promise<void> {
+  async handOver(signal: AbortSignal): Promise<void> {
     const [{ local, options: { key } }, { registry }] = [this, this.#connection!];
     this.#state = "leaving";
     this.#seedGoal = "keep";
@@ -193,7 +193,7 @@ export class BrokerPeer {
       this.#changes.notify();
     };
     const stopBroker = () => this.#relieve();
-    await new BrokerHandOver({ registry, key, signal, local, requireShrinkSupport, moveOnlyBroker, stopBroker }).run();
+    await new BrokerHandOver({ registry, key, signal, local, moveOnlyBroker, stopBroker }).run();
   }
 
   async #relieve(): Promise<void> {

@@ -24,7 +24,6 @@ async function createOptions(servers: readonly string[] = ["a", "b", "c"]): Prom
     key: "d",
     signal: AbortSignal.timeout(20_000),
     local: { server: undefined, isStarting: false, isStandalone: false },
-    requireShrinkSupport: () => Promise.resolve(),
     moveOnlyBroker: () => assert.fail("the cluster has several brokers"),
     stopBroker: () => Promise.resolve(),
   };
