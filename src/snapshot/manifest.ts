@@ -1,11 +1,11 @@
 /** Defines the snapshot manifest and the layout of snapshots in a store. */
-import { EXIT, MarmotError, unlessFailing } from "../core/errors.ts";
+import { EXIT, MarmotError } from "../core/errors.ts";
 import { sha256Hex } from "../core/sha256.ts";
 import type { Store } from "../core/store_interface.ts";
 import type { Lineage } from "../schema/lineage.ts";
 import type { TableState } from "../sqlite/copy/table_states.ts";
 import { CHANGED_PATHS_TABLE } from "../core/table_filter.ts";
-import { encodeJson } from "../wire/bytes.ts";
+import { decodeJson, encodeJson } from "../wire/bytes.ts";
 
 /** Increment this when older versions can no longer restore new snapshots. */
 const FORMAT_VERSION = 1;
@@ -215,11 +215,6 @@ export function damagedSnapshotError(store: Store, id: string, reason: string): 
 
 function manifestName(id: string): string {
   return `${MANIFESTS_DIRECTORY}/${id}${SUFFIX}`;
-}
-
-/** Parses JSON. Returns undefined if the data is invalid. */
-export function decodeJson<T>(data: Uint8Array): T | undefined {
-  return unlessFailing(() => JSON.parse(new TextDecoder().decode(data)));
 }
 
 /** Stored as JSON in segments and manifests. It is read after their content, so it covers all that they depend on. */

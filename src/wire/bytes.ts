@@ -1,6 +1,6 @@
 /** Provides the growable buffer and bounds-checked reader that the codecs use. All numbers are little-endian. */
 import { Buffer } from "node:buffer";
-import { MessageFormatError } from "../core/errors.ts";
+import { MessageFormatError, unlessFailing } from "../core/errors.ts";
 
 const INITIAL_CAPACITY_BYTES = 16 * 1024;
 /** `clear` releases the buffer if it has grown beyond this size. */
@@ -195,6 +195,16 @@ export function malformedMessage(reason: string, options?: ErrorOptions): Messag
 
 export function encodeJson(value: unknown): Uint8Array {
   return encoder.encode(JSON.stringify(value));
+}
+
+/** Returns undefined if the data is not JSON. */
+export function decodeJson<T>(data: Uint8Array): T | undefined {
+  return unlessFailing(() => JSON.parse(new TextDecoder().decode(data)));
+}
+
+/** Returns the fields of a JSON object, for the caller to check. Malformed data has none. */
+export function decodeJsonFields(data: Uint8Array): Record<string, unknown> {
+  return Object(decodeJson(data));
 }
 
 export function bytesToHex(bytes: Uint8Array): string {

@@ -2,6 +2,7 @@
  * Defines the broadcasts that keep the write lease and the brokers' leaders together in a cluster that spans regions.
  * They are not stored, and safety depends on none of them. See docs/internals/regions.md.
  */
+import { decodeJsonFields } from "./bytes.ts";
 
 /** The last parts of the subjects. */
 export const WRITES_SUBJECT = "writes";
@@ -47,13 +48,4 @@ export function decodeHomeNotice(data: Uint8Array): HomeNotice | undefined {
 export function decodeClaim(data: Uint8Array): Claim | undefined {
   const { node } = decodeJsonFields(data);
   return typeof node === "string" ? { node } : undefined;
-}
-
-/** Malformed data has no fields. */
-function decodeJsonFields(data: Uint8Array): Record<string, unknown> {
-  try {
-    return Object(JSON.parse(new TextDecoder().decode(data)));
-  } catch {
-    return {};
-  }
 }

@@ -1,4 +1,5 @@
 /** Defines the pulse that a node broadcasts while it has a ticket. Pulses are not stored, so they need no leader. */
+import { decodeJsonFields } from "./bytes.ts";
 
 /** The last part of the subject. */
 export const PULSE_SUBJECT = "pulse";
@@ -12,11 +13,8 @@ export interface Pulse {
 
 /** Returns undefined for malformed data. */
 export function decodePulse(data: Uint8Array): Pulse | undefined {
-  try {
-    const { node, server, isHolder } = JSON.parse(new TextDecoder().decode(data));
-    const isValid = typeof node === "string" && typeof (server ?? "") === "string" && typeof isHolder === "boolean";
-    return isValid ? { node, server: server ?? undefined, isHolder } : undefined;
-  } catch {
-    return undefined;
-  }
+  const { node, server = null, isHolder } = decodeJsonFields(data);
+  const isValid = typeof node === "string" && (server === null || typeof server === "string") &&
+    typeof isHolder === "boolean";
+  return isValid ? { node, server: server ?? undefined, isHolder } : undefined;
 }

@@ -9,6 +9,7 @@ import {
   type Recipient,
 } from "../../core/forwarding_interface.ts";
 import type { Clock, Log } from "../../core/runtime_interface.ts";
+import { decodeJsonFields, encodeJson } from "../../wire/bytes.ts";
 
 const ANNOUNCEMENT_SUBJECT = "holder";
 /** Much shorter than the silence that leads to a revocation, because a request to a dead holder has no known outcome. */
@@ -109,7 +110,7 @@ export class Mailboxes implements Forwarding {
   }
 
   announce(announcement: Announcement): void {
-    this.messenger?.publish(ANNOUNCEMENT_SUBJECT, new TextEncoder().encode(JSON.stringify(announcement)));
+    this.messenger?.publish(ANNOUNCEMENT_SUBJECT, encodeJson(announcement));
   }
 
   get maxPayload(): number | undefined {
@@ -164,12 +165,9 @@ export class Mailboxes implements Forwarding {
 }
 
 function parseAnnouncement(data: Uint8Array): Announcement | undefined {
-  try {
-    const { ticket, address, workers, idleAt } = JSON.parse(new TextDecoder().decode(data));
-    const isValid = Number.isSafeInteger(ticket) && (address === undefined || isAddress(address)) &&
-      Array.isArray(workers) && workers.every((name) => typeof name === "string") && typeof (idleAt ?? "") === "string";
-    return isValid ? { ticket, address, workers, idleAt: idleAt ?? undefined } : undefined;
-  } catch {
-    return undefined;
-  }
+  const { ticket, address, workers, idleAt = null } = decodeJsonFields(data);
+  const isValid = typeof ticket === "number" && Number.isSafeInteger(ticket) &&
+    (address === undefined || isAddress(address)) && (idleAt === null || typeof idleAt === "string") &&
+    Array.isArray(workers) && workers.every((name) => typeof name === "string");
+  return isValid ? { ticket, address, workers, idleAt: idleAt ?? undefined } : undefined;
 }

@@ -2,8 +2,7 @@
  * Reads, writes and merges a cluster's archive segments. Consecutive segments form a chain, and a new chain starts
  * after each gap.
  */
-import { decodeJson } from "../../../snapshot/manifest.ts";
-import { encodeJson } from "../../../wire/bytes.ts";
+import { decodeJson, encodeJson } from "../../../wire/bytes.ts";
 import { sum } from "../../../core/numbers.ts";
 import type { Store } from "../../../core/store_interface.ts";
 import {
