@@ -48,14 +48,13 @@ export function completeLog(log: Log, target: CommandTarget): Log {
   const completeField = (
     [name, value]: [string, LogFields[string]],
   ) => [name, typeof value === "string" && EXPLAINING_FIELDS.includes(name) ? completeCommands(value, target) : value];
-  const wrapLevel = (level: Exclude<keyof Log, "progress">): Log["info"] => (message, fields) =>
+  const wrapLevel = (level: "info" | "warn" | "error"): Log["info"] => (message, fields) =>
     log[level](
       completeCommands(message, target),
       fields && Object.fromEntries(Object.entries(fields).map(completeField)),
     );
   return {
     ...log,
-    debug: wrapLevel("debug"),
     info: wrapLevel("info"),
     warn: wrapLevel("warn"),
     error: wrapLevel("error"),
