@@ -102,6 +102,14 @@ test("a node's loss is divided by thread, and the application is charged only be
   assert.deepEqual(loss.get("Total"), { ...parts, writeLoss: 6 / 16, totalLoss: 8 / 16, writeCpuTime: 3_000 });
 });
 
+test("idle work counts for no more than a thread uses while the node serves reads", () => {
+  const cores = (used: number) => mapThreadKinds((kind) => kind === "Broker" ? used : 0);
+  const usage = { reads: 8, aloneCores: 0 };
+  const loss = divideLoss(cores(3), { ...usage, cores: cores(2), writes: 0 }, { ...usage, cores: cores(8), writes: 1 });
+  const { idleLoss, readLoss, writeLoss } = loss.get("Broker")!;
+  assert.deepEqual([idleLoss, readLoss, writeLoss], [2 / 8, 0, 6 / 8]);
+});
+
 test("the benchmark page and README.md match the saved results", async () => {
   const reports = await loadReports();
   assert.ok(reports.length > 0);

@@ -38,7 +38,9 @@ export function averageUsage(rounds: readonly Usage[]): Usage {
 }
 
 /** Writes are charged with whatever the idle work and the reads do not explain. */
-export function divideLoss(idleCores: ByThreadKind, readOnly: Usage, mixed: Usage): Map<LossRow, Loss> {
+export function divideLoss(atRest: ByThreadKind, readOnly: Usage, mixed: Usage): Map<LossRow, Loss> {
+  // The same work can cost more at rest, when each wake-up finds the processor asleep.
+  const idleCores = mapThreadKinds((kind) => Math.min(atRest[kind], Math.max(0, computeExcessCores(readOnly, [kind]))));
   const allCores = sumCores(mixed.cores, THREAD_KINDS);
   const divide = (kinds: readonly ThreadKind[]): Loss => {
     const idle = sumCores(idleCores, kinds);
