@@ -61,6 +61,8 @@ export class CaptureScheduler {
   /** The number of completed scans, and of those that found changes. */
   scans = 0;
   scansWithChanges = 0;
+  /** Increases whenever another connection's commit is detected, and with each scan, which may find a later one. */
+  observations = 0;
   private isScanRequested = true;
   private hold: MigrationHold | undefined;
   /** False from a commit of another connection until the database is confirmed to be the same file. */
@@ -202,6 +204,7 @@ export class CaptureScheduler {
     // A commit is reported only once, so record it before any statement that can fail on a lock.
     if (commits.pollForCommit(now)) {
       [this.isScanRequested, this.isFileChecked] = [true, false];
+      this.observations++;
       this.options.readerGate.recordApplicationCommit();
     }
     if (!this.isFileChecked && !engine.applier.isSameFile()) throw new ReplacedError(OLDER_COPY_REASON);
@@ -226,6 +229,7 @@ export class CaptureScheduler {
     commits.recordScan(start, changes, this.workSinceScanMs);
     this.workSinceScanMs = 0;
     this.scans++;
+    this.observations++;
     if (changes > 0) this.scansWithChanges++;
     const splitChanges = engine.capture.takeSplitBacklogSize();
     if (splitChanges > 0) problems.recordEvent("backlogSplit", { changes: splitChanges });

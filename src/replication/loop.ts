@@ -113,7 +113,7 @@ function scan(parts: LoopComponents, now: number): number {
   if (!migrations.allows("scan")) return MIGRATION_POLL_MS;
   // The rows of a data migration must not be published before its entry in the migration history.
   if (engine.tracksMigrations && capture.scans > scans && work.running.values().some(isCommand)) schema.requestCheck();
-  const schemaDelayMs = schema.step(now, commits.isWriting(now));
+  const schemaDelayMs = schema.step(now, commits.isWriting(now), capture.observations);
   if (schema.isApplied && !hadSchema) engine.checkTracking();
   const migrationDelayMs = migrations.step(now);
   if (migrations.allows("write")) deviceHold?.step(capture.scans);

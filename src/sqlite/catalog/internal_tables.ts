@@ -1,5 +1,6 @@
 /** Defines the internal tables that Marmot keeps in the replicated database, other than the change logs. */
-import type { Database } from "../../core/database_interface.ts";
+import type { Database, Statement } from "../../core/database_interface.ts";
+import { getOrCreate } from "../../core/maps.ts";
 import { isRestrictedId } from "../../core/roles.ts";
 import { fold, id } from "../driver/quote.ts";
 import { PREFIX } from "./introspect.ts";
@@ -117,8 +118,11 @@ export function createInternalTables(db: Database, existing: Pick<ReadonlySet<st
   }
 }
 
+const metadataQueries = new WeakMap<Database, Statement>();
+
 export function readMetadata(db: Database, name: string): string | undefined {
-  const row = db.prepare(`SELECT value FROM ${NODE_TABLE} WHERE name = ?`).get(name);
+  const prepare = () => db.prepare(`SELECT value FROM ${NODE_TABLE} WHERE name = ?`);
+  const row = getOrCreate(metadataQueries, db, prepare).get(name);
   return row === undefined ? undefined : String(row[0]);
 }
 
