@@ -16,7 +16,7 @@ spec:
       type: RuntimeDefault
   containers:
     - name: marmot
-      image: registry.example/marmot:0.13.0
+      image: registry.example/marmot:0.14.0
       command: ["sleep", "infinity"]
       securityContext:
         allowPrivilegeEscalation: false

@@ -80,7 +80,7 @@ spec:
                     app: app
       initContainers:
         - name: marmot
-          image: registry.example/marmot:0.13.0
+          image: registry.example/marmot:0.14.0
           restartPolicy: Always
           command: ["marmot", "/data/app.db"]
           env:

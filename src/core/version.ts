@@ -1,7 +1,7 @@
 /** Names this release and the previous one, and compares versions. */
 
 /** The version of this Marmot release. */
-export const VERSION = "0.13.0";
+export const VERSION = "0.14.0";
 
 /** The oldest release that can run beside this one. */
 export const PREVIOUS_RELEASE = "0.13.0";
