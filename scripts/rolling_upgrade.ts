@@ -7,9 +7,9 @@
  * switch. The replicated one first upgrades and downgrades two nodes, and then rebuilds a table while each node is down.
  * Every cluster must keep its settings.
  * If the release has `--files`, a whole site is upgraded and migrated first, which needs the sqlite3 shell.
- * The last cluster is a server with devices, two of which are offline during its upgrade.
+ * The last two clusters are a server with devices, without and with roles. Two devices are offline during its upgrade.
  *
- *     deno task test:upgrade RELEASE [site|proxy|local|replicated|devices]...
+ *     deno task test:upgrade RELEASE [site|proxy|local|replicated|devices|roles]...
  *
  * RELEASE is a checkout or an executable. Set MARMOT_PROGRAM to upgrade to an executable instead of the source.
  */
@@ -38,7 +38,7 @@ const FIRST_FLAGS = {
   local: ["--merge", "row"],
   replicated: ["--schema", "replicated", "--id-block", "128"],
 } as const;
-const KINDS = ["site", "proxy", "local", "replicated", "devices"] as const;
+const KINDS = ["site", "proxy", "local", "replicated", "devices", "roles"] as const;
 /**
  * Generated keys make the check cover ID partitions too: if two nodes assign the same ID, a row is lost. The
  * `user_version` would make a new cluster replicate its schema.
@@ -266,7 +266,8 @@ async function main([checkout, ...names]: readonly string[]): Promise<number> {
   if (kinds.includes("site") && help.includes("--files")) await upgradeSite(release);
   if (kinds.includes("proxy") && help.includes("--proxy")) await upgradeCluster(release, "proxy");
   for (const kind of ["local", "replicated"] as const) if (kinds.includes(kind)) await upgradeCluster(release, kind);
-  if (kinds.includes("devices")) await upgradeDevices(release);
+  if (kinds.includes("devices")) await upgradeDevices(release, false);
+  if (kinds.includes("roles")) await upgradeDevices(release, true);
   return 0;
 }
 

@@ -2,14 +2,13 @@
  * Upgrades a release's server and its devices node by node under writes, with the options of docs/operate/devices.md.
  * Two devices are offline with pending writes while the server upgrades and migrates. One of them upgrades before it
  * returns, and the other afterwards. Each version also joins a server of the other, and verifies the mixed cluster.
- * Roles must be refused until the last device is upgraded, and one of the release's devices then takes one.
+ * The devices either have the role `device` from the start, or one of the release's devices takes it at the end.
  * Every node and the backup must equal a plain database that ran the same writes.
  */
 import assert from "node:assert/strict";
 import { mkdirSync } from "node:fs";
 import { basename } from "node:path";
 import { DatabaseSync } from "node:sqlite";
-import { EXIT } from "../../../src/core/errors.ts";
 import type { StatusReport } from "../../../src/state/status.ts";
 import type { VerifyReport } from "../../../src/state/verify_report.ts";
 import { differingTables, dumpDatabase } from "../observers/database_dump.ts";
@@ -24,6 +23,7 @@ import { VersionedNode } from "./node.ts";
 const WRITE_INTERVAL_MS = 300;
 const IMPORTED_ROWS = 2_000;
 const SERVER_FLAGS = ["--wal", "--id-block", "4096", "--retention-age", "30d", "--schema", "replicated"];
+const ROLE_FLAGS = ["--role", "device"];
 /** Each node counts in its own column of one shared row. */
 const SCHEMA = `CREATE TABLE sales(id INTEGER PRIMARY KEY, item TEXT, quantity INT DEFAULT 1);
   CREATE TABLE totals(name TEXT NOT NULL PRIMARY KEY, server INT, till INT, kiosk INT, van INT, boat INT);
@@ -101,18 +101,16 @@ async function verify(node: VersionedNode, online: readonly VersionedNode[]): Pr
   console.log(`${basename(node.path)} has verified ${online.length} nodes.`);
 }
 
-/** An older gateway would not enforce a role. */
-async function checkRolesRefused(release: readonly string[], server: VersionedNode): Promise<void> {
-  const { stdout: help } = await runProgram([...release, "invite", "--help"]);
-  if (!help.includes("--role")) await server.run(["invite", "--role", "device"], EXIT.refused);
-}
-
 /** The device must keep its rows, and publish the write that it makes while it is stopped. */
 async function giveRole(shop: Shop, server: VersionedNode, device: VersionedNode): Promise<void> {
   await device.stop();
   shop.sell(device, "before the role", 1);
-  await device.start("--join", await server.invite("--role", "device"));
+  await device.start("--join", await server.invite(...ROLE_FLAGS));
   await shop.untilEqual();
+  assertHasRole(device);
+}
+
+function assertHasRole(device: VersionedNode): void {
   assert.equal(device.readJson<{ role: string }>("member.json")!.role, "device");
 }
 
@@ -126,7 +124,7 @@ async function checkBackup(server: VersionedNode, store: string, restored: strin
   console.log("The server's backup also equals the plain database.");
 }
 
-export async function upgradeDevices(release: readonly string[]): Promise<void> {
+export async function upgradeDevices(release: readonly string[], hasRoles: boolean): Promise<void> {
   await using folder = await tempFolder();
   const [store, current] = [folder.file("store"), marmotCommand()];
   mkdirSync(store);
@@ -146,13 +144,16 @@ export async function upgradeDevices(release: readonly string[]): Promise<void> 
     await node.untilRow("SELECT 1 FROM __marmot__node WHERE name = 'lane'");
     shop.nodes.push(node);
   };
+  const invite = (...flags: string[]) => server.invite(...flags, ...hasRoles ? ROLE_FLAGS : []);
+  // Only a full member can start a verification.
+  const listVerifiers = (...devices: VersionedNode[]) => hasRoles ? [server] : [server, ...devices];
   shop.exec(server, SCHEMA);
   await start(server, ...serverFlags);
-  const invitation = redirectInvitation(await server.invite("--uses", "2"), link.port);
+  const invitation = redirectInvitation(await invite("--uses", "2"), link.port);
   for (const device of [van, boat]) await start(device, "--join", invitation);
   await server.run(["snapshot"]);
-  await start(kiosk, "--join", await server.invite());
-  for (const node of [server, kiosk]) await verify(node, shop.nodes);
+  await start(kiosk, "--join", await invite());
+  for (const node of listVerifiers(kiosk)) await verify(node, shop.nodes);
   const settings = await readKeptSettings([server, van, boat], "totals");
 
   link.isDown = true;
@@ -162,10 +163,9 @@ export async function upgradeDevices(release: readonly string[]): Promise<void> 
   server.command = current;
   await server.start(...serverFlags);
   shop.exec(server, "ALTER TABLE sales ADD currency TEXT DEFAULT 'EUR'; PRAGMA user_version = 1");
-  await start(till, "--join", await server.invite());
+  await start(till, "--join", await invite());
   for (const node of [kiosk, till]) await node.untilRow("SELECT 1 FROM pragma_user_version WHERE user_version = 1");
   await verify(server, [server, kiosk, till]);
-  await checkRolesRefused(release, server);
   await van.kill();
   van.command = current;
   await van.startOffline();
@@ -175,7 +175,7 @@ export async function upgradeDevices(release: readonly string[]): Promise<void> 
   }
   link.isDown = false;
   await shop.untilEqual();
-  for (const node of [server, boat, van]) await verify(node, shop.nodes);
+  for (const node of listVerifiers(boat, van)) await verify(node, shop.nodes);
 
   for (const device of [till, boat]) {
     await (device === till ? device.kill() : device.stop());
@@ -188,6 +188,7 @@ export async function upgradeDevices(release: readonly string[]): Promise<void> 
   assert.deepEqual(await readKeptSettings([server, van, boat], "totals"), settings);
   for (const node of shop.nodes) assert.deepEqual(await node.json(["conflicts"]), []);
   for (const node of shop.nodes) await node.run(["status", "--check"]);
-  await giveRole(shop, server, till);
+  if (hasRoles) [van, boat, kiosk, till].forEach(assertHasRole);
+  else await giveRole(shop, server, till);
   await checkBackup(server, store, folder.file("restored.db"), shop.plainPath);
 }
