@@ -339,7 +339,7 @@ export class LeaseProtocol implements LeaseSession {
     const deliveries = queue.slice(queue.findLastIndex(({ sequence }) => sequence <= this.observedSequence) + 1);
     this.observedSequence = received;
     for (const delivery of deliveries) {
-      site.observeMessage(delivery);
+      site.observeMessage(clock.now(), delivery);
       this.schemaHandover.observeMessage(delivery);
     }
     this.liveness.observe(clock.now(), deliveries, this.intent?.use === "exclusive");
@@ -433,7 +433,7 @@ export class LeaseProtocol implements LeaseSession {
     const [holder] = this.queue;
     this.schemaHandover.observeQueue(this.queue);
     const isHolder = holder?.origin === engine.nodeId;
-    lease.site.observe(holder, isHolder, this.liveness.isBlind);
+    lease.site.observe(now, holder, isHolder, this.liveness.isBlind);
     engine.publishers[0]?.observeLease(isHolder, MAX_LEASED_MESSAGE_BYTES);
     if (!isHolder) return void (this.turn = undefined);
     if (this.turn?.ticket !== holder.ticket) {

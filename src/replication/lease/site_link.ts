@@ -20,6 +20,11 @@ import type { Capture } from "../capture/capture.ts";
 
 /** Unsent rows wait this long for the file sync to start. A holder that waited much longer could be revoked. */
 const MAX_FILES_START_MS = 30_000;
+/**
+ * A holder is silent for seconds before it is revoked. A younger ticket of an auxiliary is its successor's, and has only
+ * arrived before the revocation, which is in another stream.
+ */
+const MIN_ABANDONED_MS = 1_000;
 
 export interface LinkedSession {
   readonly migrations: LeaseMigrations;
@@ -93,6 +98,7 @@ export class SiteLink implements GuardedSite {
   private turn: MainTurn | undefined;
   /** The holder's ticket in the received view. */
   private heldTicket: number | undefined;
+  private heldSince = -Infinity;
   /** True from a revocation until a later holder releases the lease. */
   private followsRevocation = false;
   /** The main lease's ticket under which this auxiliary's holder was last seen, and whether that has been revoked. */
@@ -244,20 +250,22 @@ export class SiteLink implements GuardedSite {
   }
 
   /** Call it for each received message. The tickets alone do not show whether a turn has followed a revocation. */
-  observeMessage({ message, verdict }: Delivery): void {
+  observeMessage(now: number, { message, verdict }: Delivery): void {
     if (verdict.isLeased && message.lease?.kind === "release") this.followsRevocation = false;
     if (verdict.revoked === undefined) return;
     this.followsRevocation = true;
     const { ticket } = verdict.revoked[1].lease!;
-    for (const { heldUnder } of this.auxiliaries.keys()) if (heldUnder?.ticket === ticket) heldUnder.isRevoked = true;
+    for (const { heldUnder, heldSince } of this.auxiliaries.keys()) {
+      if (heldUnder?.ticket === ticket && now - heldSince >= MIN_ABANDONED_MS) heldUnder.isRevoked = true;
+    }
   }
 
   /**
    * Follows the holder in the received view.
    * @param isBehind true while the node catches up, so that the other databases may already show later turns
    */
-  observe(holder: OpenTicket | undefined, isLocal: boolean, isBehind: boolean): void {
-    if (holder?.ticket !== this.heldTicket) this.heldUnder = undefined;
+  observe(now: number, holder: OpenTicket | undefined, isLocal: boolean, isBehind: boolean): void {
+    if (holder?.ticket !== this.heldTicket) [this.heldUnder, this.heldSince] = [undefined, now];
     this.heldTicket = holder?.ticket;
     if (holder !== undefined && !isBehind) {
       for (const auxiliary of this.auxiliaries.keys()) {

@@ -1,6 +1,7 @@
 /** Tests when an auxiliary revokes its holder at once (rule 6 in docs/internals/site.md), and how long rows wait. */
 import assert from "node:assert/strict";
 import { test } from "node:test";
+import { SHARED_TIMES } from "../../../../src/replication/lease/liveness.ts";
 import { type BatchGateOptions, type LeaseHost, SiteLink } from "../../../../src/replication/lease/site_link.ts";
 import { Acceptance, type Delivery } from "../../../../src/wire/acceptance.ts";
 import { type LeaseRecord, listOpenTickets } from "../../../../src/wire/lease_records.ts";
@@ -18,16 +19,17 @@ function createSite() {
   const site = {
     main,
     isBehind: false,
+    now: 0,
     receive(origin: string, record: LeaseRecord) {
       const number = (acceptance.getLastAccepted(origin)?.number ?? 0) + 1;
       const message = { origin, nonce: origin, epoch: 1, number, base: 1, lease: record } as Delivery["message"];
-      main.observeMessage({ message, verdict: acceptance.accept(message) } as Delivery);
+      main.observeMessage(site.now, { message, verdict: acceptance.accept(message) } as Delivery);
       const [holder] = listOpenTickets(acceptance.origins);
-      main.observe(holder, holder?.origin === "local", site.isBehind);
+      main.observe(site.now, holder, holder?.origin === "local", site.isBehind);
     },
     grantAuxiliary(ticket: number) {
       auxiliaryHolder = { ...auxiliaryHolder, ticket };
-      auxiliary.observe(auxiliaryHolder, false, false);
+      auxiliary.observe(site.now, auxiliaryHolder, false, false);
     },
     mayRevoke: () => auxiliary.mayRevoke(auxiliaryHolder),
   };
@@ -48,8 +50,11 @@ for (const revoker of ["local", "other"]) {
 }
 
 /** Another node has a turn between the revocation and this node's turn. */
-function passTurn({ receive }: ReturnType<typeof createSite>, during = () => {}): void {
+function passTurn(site: ReturnType<typeof createSite>, during = () => {}, justBefore = () => {}): void {
+  const { receive } = site;
   receive("other", REQUEST);
+  site.now += SHARED_TIMES.silenceMs;
+  justBefore();
   receive("other", { kind: "revoke", ticket: 1 });
   during();
   receive("local", REQUEST);
@@ -67,6 +72,17 @@ test("a later turn waits for the auxiliary's ticket of the turn in between", () 
   const site = createSite();
   site.grantAuxiliary(1);
   passTurn(site, () => site.grantAuxiliary(2));
+  assert.equal(site.mayRevoke(), false);
+});
+
+test("a later turn waits for a successor's ticket that has arrived before the revocation", () => {
+  const site = createSite();
+  site.grantAuxiliary(1);
+  passTurn(site, undefined, () => {
+    site.grantAuxiliary(2);
+    site.receive("third", REQUEST);
+    site.receive("third", RELEASE);
+  });
   assert.equal(site.mayRevoke(), false);
 });
 
