@@ -43,6 +43,9 @@ function assertContains(actual: unknown, expected: unknown, path = "$"): void {
 /** Checks that a restored file has exactly the settings in which its release's cluster differs from a new one. */
 function assertRestoredSettings(path: string, release: string): void {
   const isBefore = (other: string) => release === VERSION_0_2 || RELEASES.indexOf(release) < RELEASES.indexOf(other);
+  if (!isBefore("0.14.0")) {
+    return assert.deepEqual(queryDatabase(path, "SELECT name FROM sqlite_schema WHERE name GLOB '__marmot__*'"), []);
+  }
   const [restored] = queryDatabase(path, "SELECT settings FROM __marmot__restored_settings");
   assert.deepEqual(JSON.parse(String(restored!.settings)), {
     merge: { mode: release === VERSION_0_2 ? "row" : "column", tables: [] },
