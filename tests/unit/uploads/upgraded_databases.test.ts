@@ -107,6 +107,8 @@ for (const earlier of [[], ["rent"]]) {
 
       fs.rmSync(a.at(LEDGER));
       await until(() => fs.existsSync(a.at(LEDGER)));
+      // The file appears before the node has finished replacing it.
+      await until(() => !a.node.problems.active.some(({ reason }) => NEVER_STORED.test(reason)));
       await b.run(() => addEntry(b, "bonus"));
       await a.run(() => assert.deepEqual(readEntries(a), [...earlier, "test", "gift", "bonus"]));
       await until(() => a.node.problems.active.length + b.node.problems.active.length === 0);
