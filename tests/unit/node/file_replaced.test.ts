@@ -167,36 +167,38 @@ test("gets a new node ID and lease when the file is replaced by one that was nev
     assert.deepEqual(leased, [before, node.id]);
   }));
 
-test("uses the new file if the database is replaced while startup waits for a lock", async () => {
-  await using folder = await tempFolder();
-  const path = folder.file("app.db");
-  const schema = "PRAGMA journal_mode = WAL; CREATE TABLE t(id INTEGER PRIMARY KEY, v)";
-  write(path, schema);
-  const busy = new DatabaseSync(path);
-  busy.exec("BEGIN IMMEDIATE");
-  const log = new WaitableLog();
-  const connect = () => Promise.resolve(memoryBroker(new MemoryStream("changes-1")));
-  const starting = startNode({ dbPath: path, connect, runtime: systemRuntime(log) });
-  await log.until("database is locked by another process");
-  write(folder.file("other.db"), schema);
-  for (const suffix of ["-wal", "-shm"]) rmSync(path + suffix, { force: true });
-  renameSync(folder.file("other.db"), path);
-  busy.exec("ROLLBACK");
-  busy.close();
-  const node = await starting;
-  try {
-    await log.until("capturing", await log.until("reopening the database"));
-    write(path, "INSERT INTO t VALUES (1, 'a')");
-    await node.settled(AbortSignal.timeout(TIMEOUT_MS));
-    const marmot = openDatabase(path);
-    assert.deepEqual(countPending(marmot), []);
-    assert.deepEqual(node.status().shards.map(({ cursor }) => cursor > 1), [true]);
-    assert.equal(readMetadata(marmot, "shards"), "1");
-    marmot.close();
-  } finally {
-    await node.stop();
-  }
-});
+for (const mode of ["WAL", "DELETE"]) {
+  test(`uses the new file if a database in ${mode} mode is replaced while startup waits for a lock`, async () => {
+    await using folder = await tempFolder();
+    const path = folder.file("app.db");
+    const schema = `PRAGMA journal_mode = ${mode}; CREATE TABLE t(id INTEGER PRIMARY KEY, v)`;
+    write(path, schema);
+    const busy = new DatabaseSync(path);
+    busy.exec("BEGIN IMMEDIATE");
+    const log = new WaitableLog();
+    const connect = () => Promise.resolve(memoryBroker(new MemoryStream("changes-1")));
+    const starting = startNode({ dbPath: path, connect, runtime: systemRuntime(log) });
+    await log.until("database is locked by another process");
+    write(folder.file("other.db"), schema);
+    for (const suffix of ["-wal", "-shm"]) rmSync(path + suffix, { force: true });
+    renameSync(folder.file("other.db"), path);
+    busy.exec("ROLLBACK");
+    busy.close();
+    const node = await starting;
+    try {
+      await log.until("capturing", await log.until("reopening the database"));
+      write(path, "INSERT INTO t VALUES (1, 'a')");
+      await node.settled(AbortSignal.timeout(TIMEOUT_MS));
+      const marmot = openDatabase(path);
+      assert.deepEqual(countPending(marmot), []);
+      assert.deepEqual(node.status().shards.map(({ cursor }) => cursor > 1), [true]);
+      assert.equal(readMetadata(marmot, "shards"), "1");
+      marmot.close();
+    } finally {
+      await node.stop();
+    }
+  });
+}
 
 test("stops while waiting for a missing database file", () =>
   withNode(async ({ node, log, path }) => {
