@@ -2,9 +2,8 @@
 import process from "node:process";
 import { errors } from "@nats-io/transport-node";
 import { ClusterPlanStore } from "../../broker/server/cluster_topology.ts";
-import { type ListedNode, listNodes } from "../../cluster/node_directory.ts";
+import type { ListedNode } from "../../cluster/node_directory.ts";
 import { listShortNames } from "../../core/node_names.ts";
-import { type Feature, listNodesWithout } from "../../cluster/features.ts";
 import { openAuxiliaryBroker } from "../../cluster/site_databases.ts";
 import type { Broker } from "../../core/broker_interface.ts";
 import type { EffectiveConfig } from "../../config/effective.ts";
@@ -179,25 +178,4 @@ export async function requireBroker(
     readStatusFile(place)?.problems?.find(({ subject }) => subject === "broker")?.reason ?? "See its log.";
   const message = `Cannot query the cluster: this node has not reached its broker yet. ${reason}`;
   return await connect() ?? Promise.reject(new BrokerUnreachableError(message));
-}
-
-/**
- * Checks that every node's version supports a feature, before a command enables it for the cluster.
- * @param operation completes "Cannot …"
- * @throws MarmotError (refused)
- */
-export async function requireFeature(
-  { runtime, signal }: CommandContext,
-  broker: Broker,
-  feature: Feature,
-  operation: string,
-): Promise<void> {
-  const nodes = await listNodes(broker, runtime, signal);
-  const outdated = listNodesWithout(feature, nodes);
-  if (outdated.length === 0) return;
-  throw new MarmotError(
-    `Cannot ${operation}: these nodes last ran an older version of Marmot: ${outdated.join(", ")}. ` +
-      "Upgrade and start them, or remove them with `marmot forget NODE`.",
-    EXIT.refused,
-  );
 }
