@@ -338,11 +338,12 @@ export class LeaseProtocol implements LeaseSession {
     const { queue, received } = link.subscribers[0] ?? { queue: [], received: 0 };
     const deliveries = queue.slice(queue.findLastIndex(({ sequence }) => sequence <= this.observedSequence) + 1);
     this.observedSequence = received;
+    const now = clock.now();
     for (const delivery of deliveries) {
-      site.observeMessage(clock.now(), delivery);
+      site.observeMessage(now, delivery);
       this.schemaHandover.observeMessage(delivery);
     }
-    this.liveness.observe(clock.now(), deliveries, this.intent?.use === "exclusive");
+    this.liveness.observe(now, deliveries, this.intent?.use === "exclusive");
     if (behindListeners.size > 0 && (this.reads.takeNewChanges() || this.isRewinding)) {
       for (const listener of behindListeners) listener();
     }

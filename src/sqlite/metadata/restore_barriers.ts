@@ -5,14 +5,13 @@
  *
  * The records are stored as JSON, so their properties must not be renamed.
  */
-import type { Database, Statement } from "../../core/database_interface.ts";
+import type { Database } from "../../core/database_interface.ts";
 import { countPending } from "../changelog/change_log.ts";
-import { LazyStatement } from "../driver/lazy_statement.ts";
 import {
   BEFORE_RESTORES_KEY,
   LOCAL_RESTORES_KEY,
-  NODE_TABLE,
   PASSED_RESTORES_KEY,
+  readMetadata,
   writeMetadata,
 } from "../catalog/internal_tables.ts";
 import { fold, id as quoted } from "../driver/quote.ts";
@@ -47,24 +46,21 @@ interface BarrierPosition {
 }
 
 export class RestoreBarrierStore {
-  private readonly selectMetadata: Statement;
   private text: string | undefined;
   private cachedRestores: readonly LocalRestore[] = [];
 
-  constructor(private readonly db: Database) {
-    this.selectMetadata = new LazyStatement(db, () => `SELECT value FROM ${NODE_TABLE} WHERE name = ?`);
-  }
+  constructor(private readonly db: Database) {}
 
   /** The restores that this node started. */
   get localRestores(): readonly LocalRestore[] {
-    const text = this.readValue(LOCAL_RESTORES_KEY);
+    const text = readMetadata(this.db, LOCAL_RESTORES_KEY);
     if (text !== this.text) [this.text, this.cachedRestores] = [text, text === undefined ? [] : JSON.parse(text)];
     return this.cachedRestores;
   }
 
   /** True if the stored list of this node's restores has not changed since `localRestores` was last read. */
   get isCurrent(): boolean {
-    return this.readValue(LOCAL_RESTORES_KEY) === this.text;
+    return readMetadata(this.db, LOCAL_RESTORES_KEY) === this.text;
   }
 
   /** Records a restore that this node starts. Call this in the transaction that restores the rows. */
@@ -157,15 +153,10 @@ export class RestoreBarrierStore {
   }
 
   private get places(): readonly BarrierPosition[] {
-    return JSON.parse(this.readValue(PASSED_RESTORES_KEY) ?? "[]");
+    return JSON.parse(readMetadata(this.db, PASSED_RESTORES_KEY) ?? "[]");
   }
 
   private get passed(): readonly RemoteBarrier[] {
-    return JSON.parse(this.readValue(BEFORE_RESTORES_KEY) ?? "[]");
-  }
-
-  private readValue(name: string): string | undefined {
-    const row = this.selectMetadata.get(name);
-    return row === undefined ? undefined : String(row[0]);
+    return JSON.parse(readMetadata(this.db, BEFORE_RESTORES_KEY) ?? "[]");
   }
 }
