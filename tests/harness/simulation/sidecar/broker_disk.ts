@@ -153,6 +153,8 @@ export class BrokerDisk {
     if (name !== undefined) this.cluster.counters.add(name);
     // Like an image, the lost changes do not show when a child was added or why its parent is missing.
     if (code === "lost_changes_republished") this.cluster.expected.hasImage = true;
+    // A node that has resynced since the backup cannot tell which of the restored server's changes it has applied.
+    this.mayRefuse ||= code === "resync_completed" && this.backup?.hasServer === true && !this.isRecovering;
   }
 
   noteExpiry(): void {
