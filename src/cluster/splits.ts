@@ -85,6 +85,7 @@ export async function monitorSplits(registry: Registry, context: SplitContext): 
 
 function describeSplit(names: readonly string[]): string {
   const status = names.length === 1 ? formatCommandOn("status", names[0]!) : "marmot status DATABASE";
-  return `it has lost changes that only ${names.join(", ")} has. Run \`${status}\` there, or ` +
+  const verb = names.length === 1 ? "has" : "have";
+  return `it has lost changes that only ${names.join(", ")} ${verb}. Run \`${status}\` there, or ` +
     "`marmot forget NODE` here for a node that is gone";
 }
