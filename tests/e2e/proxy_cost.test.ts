@@ -1,8 +1,10 @@
 /** Guards the cost of a read through the proxy with counts of system calls, which the machine's load cannot move. */
 import assert from "node:assert/strict";
 import { mkdirSync, readFileSync } from "node:fs";
+import { basename } from "node:path";
 import { DatabaseSync } from "node:sqlite";
 import { test } from "node:test";
+import { BUNDLE_PROGRAM } from "../../scripts/test_suites.ts";
 import { waitUntil } from "../harness/processes/cluster.ts";
 import { freePort } from "../harness/servers/nats.ts";
 import { startProgram } from "../harness/runner/process.ts";
@@ -26,6 +28,8 @@ const KERNEL_FILE = /["<]\/(proc|sys)\//;
 const MESSAGE_TO_NODE = /\\"call\\":\\"(?!report)/;
 /** The same timer loads the learned routes. */
 const ROUTES_FILE = /write-routes\.txt/;
+/** The broker and the application need no trace, but the bundle's script starts Marmot itself with `exec`. */
+const DETACH = basename(marmotCommand()[0]!) === BUNDLE_PROGRAM ? [] : ["--detach-on=execve"];
 
 /** Returns the calls of the proxy's thread for each read of a batch except the last, whose end is unknown. */
 function listCallsPerRead(trace: string, batch: number): string[][] {
@@ -51,7 +55,7 @@ test("a read of a quiet site looks up no path, asks the node nothing and makes n
   const [port, target, broker] = [await freePort(), await freePort(), await freePort()];
   await using stack = new AsyncDisposableStack();
   const marmot = await startProgram([
-    ...["strace", "-D", "-f", "-qq", "-y", "-s64", "--detach-on=execve", "--trace=%file,%desc,%net", "-o", "trace"],
+    ...["strace", "-D", "-f", "-qq", "-y", "-s64", ...DETACH, "--trace=%file,%desc,%net", "-o", "trace"],
     ...[...marmotCommand(), "serve", ...DATABASES, "--files=uploads", `--broker-addr=127.0.0.1:${broker}`],
     ...[`--proxy=127.0.0.1:${port}`, `--proxy-target=http://127.0.0.1:${target}`, "--"],
     ...[...scriptCommand("tests/harness/applications/issue_tracker.ts"), "app.db", String(target)],
