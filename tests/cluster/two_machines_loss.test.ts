@@ -68,9 +68,10 @@ const loseFirst: Scenario = async (deployment, first, second) => {
   await first.run("marmot verify app.db --restore");
   await first.killProcesses();
   await deployment.removeFromBalancer(first);
+  // The first machine's kernel is still running, and would deliver the stranded write from a socket's buffer.
+  await deployment.service(second).stop();
   await second.reconnect();
 
-  await deployment.service(second).stop();
   await assert.rejects(second.run(TAKE_OVER.replace(" --force", "")), /would be lost, including confirmed writes/);
   await killTakeoverAtEachStep(second);
   const [, restoreLost] = /`(marmot restore .*)`/.exec(await second.run(TAKE_OVER))!;
