@@ -50,6 +50,7 @@ export const DEVICE_EXCEPTIONS: readonly Exception[] = [
   },
   {
     reason: "The test runs a command or a migration on another node than the first, which only a full member may.",
+    files: ["e2e/remedies"],
     tests: [
       "every node lists the same conflicts, and a row that lost",
       "--conflict-limit bounds the conflict log",

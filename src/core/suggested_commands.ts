@@ -9,7 +9,7 @@ import { splitNodeName } from "./node_names.ts";
 import type { Log, LogFields } from "./runtime_interface.ts";
 
 /** Stands for the database of a node that the message cannot name. */
-const UNKNOWN_DATABASE = "DATABASE";
+export const UNKNOWN_DATABASE = "DATABASE";
 const COMPLETE_ALONE = "cleanup|cluster (?:grow|shrink|take-over)|conflicts|diagnose|doctor|ids|invite|join-command|" +
   "keyless|merge|nodes|schema|snapshots?|status|verify|wait";
 /** Without arguments, a message only mentions these by name. */

@@ -1,8 +1,9 @@
 /** Defines what `marmot doctor` can find, worst first, with the consequence and remedy of each kind of finding. */
-import { formatCommand, formatCount } from "../core/format.ts";
+import { formatCount } from "../core/format.ts";
 import { type Advice, FAULT_ERRORS, FAULT_WARNINGS } from "../core/fault_codes.ts";
 import { sum } from "../core/numbers.ts";
 import { completeCommands } from "../core/suggested_commands.ts";
+import { writeRemedy } from "../state/remedies.ts";
 import type { OrphanedRows } from "../state/verify_report.ts";
 
 export type Severity = "error" | "warning";
@@ -309,7 +310,7 @@ export function buildFindings(observations: Observations, dbPath: string, contex
     const severity = kind in ERRORS ? "error" : "warning";
     const { consequence, fixable = false } = advice;
     const count = sum(items.map(({ rows = 1 }) => rows));
-    const written = remedies?.[kind] ?? advice.remedy((name) => formatCommand(name, dbPath), takeTurns);
+    const written = remedies?.[kind] ?? writeRemedy((command) => advice.remedy(command, takeTurns), dbPath);
     const remedy = completeCommands(written, { dbPath });
     const listed = items.filter(({ table, detail }) => (table ?? detail) !== undefined)
       .map((item) => item.detail === undefined ? item : { ...item, detail: completeCommands(item.detail, { dbPath }) });

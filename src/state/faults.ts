@@ -1,5 +1,4 @@
 /** Derives the one list of what is wrong with a node, which its status, its report, its check and the doctor show. */
-import { formatCommand } from "../core/format.ts";
 import { isBrokerOutage, listOutageProblems, type Problem } from "../core/problems.ts";
 import { findSiteFailure } from "../core/proxy_report.ts";
 import { fold } from "../sqlite/driver/quote.ts";
@@ -9,6 +8,7 @@ import { type Advice, FAULT_ADVICE, FAULT_ERRORS, type FaultCode } from "../core
 import { completeCommands } from "../core/suggested_commands.ts";
 import { findFullDisk } from "./full_disk.ts";
 import { readProxyReport } from "./proxy_report_file.ts";
+import { writeRemedy } from "./remedies.ts";
 import { listSetAside } from "./set_aside.ts";
 import { readSite } from "./site_file.ts";
 import { readVerifyFile } from "./verify_report.ts";
@@ -78,7 +78,7 @@ function advise({ remedy, ...fault }: Detected, place: NodePlace): Fault {
     ...fault,
     cause: completeCommands(fault.cause, { dbPath }),
     severity: fault.code in FAULT_ERRORS ? "error" : "warning",
-    remedy: (remedy ?? FAULT_ADVICE[fault.code].remedy)((name) => formatCommand(name, dbPath)),
+    remedy: writeRemedy(remedy ?? FAULT_ADVICE[fault.code].remedy, dbPath),
   };
 }
 

@@ -1,0 +1,32 @@
+/** Tests that a remedy suggests each command for a node that may run it. */
+import assert from "node:assert/strict";
+import { mkdirSync, writeFileSync } from "node:fs";
+import { test } from "node:test";
+import { formatCommand } from "../../../src/core/format.ts";
+import { buildFindings } from "../../../src/doctor/findings.ts";
+import { resolveDatabasePaths } from "../../../src/state/database_paths.ts";
+import { listFaults } from "../../../src/state/faults.ts";
+import { writeMemberFile } from "../../../src/state/membership_file.ts";
+import { tempFolder } from "../../harness/runner/tmp.ts";
+
+for (const role of [undefined, "reader", "device"] as const) {
+  test(`the remedies of a ${role ?? "full member"} name its own database only in commands that it may run`, async () => {
+    await using folder = await tempFolder();
+    writeFileSync(folder.file("app.db"), "");
+    const place = { ...resolveDatabasePaths(folder.file("app.db")), created: false };
+    mkdirSync(place.folder);
+    writeMemberFile(place.folder, { key: "key", role, invitation: "", addresses: [], flags: [] });
+    const assertSuggests = (remedy: string, name: string, isOwn: boolean) => {
+      assert.ok(remedy.includes(isOwn ? formatCommand(name, place.dbPath) : `marmot ${name} DATABASE`), remedy);
+      assert.equal(remedy.startsWith("Use a full member"), !isOwn, remedy);
+    };
+    const parked = [{ table: "extra", reason: "it is missing" }];
+    const problem = { subject: "table", name: "extra", code: "missing_table", stands: true, reason: "it is missing" };
+    const [running] = listFaults(place, { parked, problems: [problem as never], hasLocalSchema: true });
+    assertSuggests(running!.remedy, "schema", role === undefined);
+    const [stopped] = listFaults(place, { parked });
+    assertSuggests(stopped!.remedy, "status", true);
+    const { findings: [finding] } = buildFindings({ verification_unanswered: [{ detail: "b" }] }, place.dbPath);
+    assertSuggests(finding!.remedy, "verify", role === undefined);
+  });
+}
