@@ -112,7 +112,9 @@ test("a further signal forces an exit during a slow shutdown", async () => {
   await using marmot = await startSlowToStop(folder, server);
   marmot.signal("SIGTERM");
   await marmot.waitFor("waiting to publish");
-  // Freezing the process prevents the shutdown from finishing between the signals, the first of which ends the wait.
+  // The first signal ends the wait. The lock then keeps the shutdown from finishing before the second is delivered.
+  using app = new DatabaseSync(folder.file("my.db"), { timeout: 5_000 });
+  app.exec("BEGIN EXCLUSIVE");
   marmot.freeze();
   await sleep(SIGNAL_GAP_MS);
   marmot.signal("SIGTERM");
