@@ -91,6 +91,10 @@ export const DEVICE_EXCEPTIONS: readonly Exception[] = [
     tests: ["downloads a missing database from the cluster unless --no-heal"],
   },
   {
+    reason: "The only broker stops with the first node's last command, possibly before a device has read its row.",
+    tests: ["--once publishes its command's writes through another process"],
+  },
+  {
     reason: "Only full members receive the result of a verification.",
     files: ["e2e/doctor"],
   },
