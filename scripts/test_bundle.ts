@@ -1,6 +1,6 @@
 /**
  * Runs the tests of the executable on the same bundle under this Deno, without compiling it. That covers the pinned
- * Deno on machines that cannot download its runtime for executables. It needs a POSIX shell.
+ * Deno on machines that cannot download its runtime for executables. It needs Bash.
  *
  *     deno run --allow-all scripts/test_bundle.ts [--shard I/N] [--jobs N] [WORD…]
  *
@@ -31,7 +31,8 @@ async function writeProgram(folder: string): Promise<string> {
   const command = [deno, "run", "--no-npm", ...DENO_RUN_FLAGS, bundle].map(quoteShellWord).join(" ");
   // An executable leaves nothing of Deno's in the user's cache.
   const variables = `DENO_DIR=${quoteShellWord(join(folder, "cache"))} DENO_NO_UPDATE_CHECK=1`;
-  await writeFile(program, `#!/bin/sh\n${variables} exec ${command} "$@"\n`);
+  // Unlike dash, Bash passes on variables whose names are not identifiers.
+  await writeFile(program, `#!/bin/bash\n${variables} exec ${command} "$@"\n`);
   for (const path of [folder, deno, program]) await chmod(path, PUBLIC_MODE);
   return program;
 }
