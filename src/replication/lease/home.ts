@@ -14,6 +14,7 @@ import {
   type WriteReport,
   WRITES_SUBJECT,
 } from "../../wire/lease_home.ts";
+import type { JobForecast } from "./job_forecast.ts";
 import type { LivenessOptions } from "./liveness.ts";
 
 const REPORT_INTERVAL_MS = 1_000;
@@ -24,6 +25,7 @@ const MAX_WAIT_MS = 2_000;
 
 export interface HomeOptions extends LivenessOptions {
   readonly engine: { readonly nodeId: string };
+  readonly lease: { readonly site: { readonly jobs: JobForecast } };
 }
 
 export class Home {
@@ -53,7 +55,7 @@ export class Home {
 
   isHere(now: number): boolean {
     const notice = this.findNotice(now);
-    return notice !== undefined && notice.server === this.messenger?.localServer;
+    return notice !== undefined && notice.server === this.messenger?.localServer && !this.hasJob(now);
   }
 
   /** Returns for how much longer this node should keep the lease without work, in milliseconds. */
@@ -91,9 +93,14 @@ export class Home {
     this.nextReportAt = now + REPORT_INTERVAL_MS;
     const server = messenger?.server;
     if (server === undefined) return Infinity;
-    const canHold = canAccept && messenger!.localServer !== undefined;
+    const canHold = canAccept && messenger!.localServer !== undefined && !this.hasJob(now);
     messenger!.publish(WRITES_SUBJECT, encodeJson({ stream, server, canHold, count } satisfies WriteReport));
     return Infinity;
+  }
+
+  /** If this node were lost while it ran another node's request, the rewind would take the job's writes along. */
+  private hasJob(now: number): boolean {
+    return this.options.lease.site.jobs.expectsWrite(now);
   }
 
   private isInvited(now: number): boolean {

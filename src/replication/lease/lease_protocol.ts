@@ -363,7 +363,7 @@ export class LeaseProtocol implements LeaseSession {
     const { lease, engine } = this.options;
     this.reads.step();
     this.isInUse ||= isLeaseInUse(this.received);
-    this.countWritesOutside();
+    this.countWritesOutside(now);
     this.offers.connect();
     const isIdle = !this.isInUse && lease.waiters.size === 0 && this.confirmations.isEmpty && !this.obstacles.isBlocked;
     if (isIdle && !this.followsMigration) return this.consecutiveIds.step(now, undefined);
@@ -397,13 +397,14 @@ export class LeaseProtocol implements LeaseSession {
       listOpenTickets(this.received).length > 0;
   }
 
-  private countWritesOutside(): void {
+  private countWritesOutside(now: number): void {
     const { lease, capture: { scansWithChanges } } = this.options;
     const isOutside = this.isInUse && !lease.mayHaveUnconfirmed;
     if (isOutside) lease.recordWritesOutside(scansWithChanges - this.countedCommits);
-    const isStray = scansWithChanges > this.countedCommits && !lease.mayHaveUnconfirmed &&
-      lease.site.files === undefined;
-    if (isStray) lease.site.readGuard?.recordCommitWithoutLease();
+    if (scansWithChanges > this.countedCommits && !lease.mayHaveUnconfirmed) {
+      lease.site.jobs.recordWrite(now);
+      if (lease.site.files === undefined) lease.site.readGuard?.recordCommitWithoutLease();
+    }
     this.countedCommits = scansWithChanges;
   }
 

@@ -8,6 +8,7 @@
 import type { Delivery } from "../../wire/acceptance.ts";
 import type { LeaseRecord, OpenTicket } from "../../wire/lease_records.ts";
 import type { LeaseMigrations } from "./context.ts";
+import { JobForecast } from "./job_forecast.ts";
 import type { LeasedBatches } from "./leased_batches.ts";
 import type { Obstacle } from "./obstacle.ts";
 import type { ReadConflicts } from "./read_conflicts.ts";
@@ -94,6 +95,7 @@ export class SiteLink implements GuardedSite {
   files: LinkedFiles | undefined;
   private main: SiteLink | undefined;
   private guard: ReadGuard | undefined;
+  private readonly forecast = new JobForecast();
   private readonly auxiliaries = new Map<SiteLink, string>();
   private turn: MainTurn | undefined;
   /** The holder's ticket in the received view. */
@@ -120,6 +122,11 @@ export class SiteLink implements GuardedSite {
 
   get readGuard(): ReadGuard | undefined {
     return (this.main ?? this).guard;
+  }
+
+  /** One forecast serves all databases of the site, because they rewind together. */
+  get jobs(): JobForecast {
+    return (this.main ?? this).forecast;
   }
 
   readCommitCounter(): number {

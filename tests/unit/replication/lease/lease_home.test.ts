@@ -9,6 +9,7 @@ import type { NodeWriteLease } from "../../../../src/replication/lease/write_lea
 import { systemClock, systemRuntime } from "../../../../src/runtime/system_runtime.ts";
 import { readMetadata } from "../../../../src/sqlite/catalog/internal_tables.ts";
 import { encodeJson } from "../../../../src/wire/bytes.ts";
+import { decodeWriteReport, type WriteReport } from "../../../../src/wire/lease_home.ts";
 import { decodeMessage } from "../../../../src/wire/message_codec.ts";
 import { memoryBroker, MemoryStream } from "../../../harness/doubles/memory_stream.ts";
 import { createRecordingLog } from "../../../harness/doubles/recording_log.ts";
@@ -26,6 +27,8 @@ async function startRegions(otherServer = "b") {
   const stack = setup.use(new AsyncDisposableStack());
   const folder = stack.use(await tempFolder());
   const [stream, registry, bus] = [new MemoryStream("changes-1"), memoryRegistry(), createMessenger()];
+  const reports: WriteReport[] = [];
+  bus.subscribe("writes", (data) => reports.push(decodeWriteReport(data!)!));
   let now = 0;
   stack.adopt(setInterval(() => now += 25, 2), clearInterval);
   const sleep = async (ms: number, signal = NEVER) => {
@@ -84,7 +87,7 @@ async function startRegions(otherServer = "b") {
       return await start("a2.db", "a");
     };
   };
-  const cluster = { a, b, sleep, now: () => now, announceHome, waitUntilIdle, waitUntilFree, restartCopy };
+  const cluster = { a, b, reports, sleep, now: () => now, announceHome, waitUntilIdle, waitUntilFree, restartCopy };
   return Object.assign(setup.move(), cluster);
 }
 
@@ -223,6 +226,36 @@ test("an idle home releases the lease before it publishes a write without the le
   cluster.a.app.exec("INSERT INTO t VALUES ('job')");
   await waitUntil("the job's row has arrived", () => cluster.b.listRows() === "job");
   assert.deepEqual(cluster.a.link.sent, ["release", "rows"]);
+});
+
+test("a node with a job is no home, and attracts no leaders, until the job has ended", async () => {
+  await using cluster = await startRegions();
+  const { a, b } = cluster;
+  a.app.exec("INSERT INTO t VALUES ('job')");
+  await waitUntil("the job's row has arrived", () => b.listRows() === "job");
+  a.link.sent.length = 0;
+  cluster.announceHome();
+  await cluster.sleep(3_000);
+  assert.deepEqual(a.link.sent, []);
+  for (const { lease } of [a, b]) {
+    await (await lease.acquire(REQUEST)).release();
+    await cluster.waitUntilFree();
+  }
+  assert.deepEqual(cluster.reports.map(({ server, canHold }) => [server, canHold]), [["a", false], ["b", true]]);
+  await cluster.sleep(120_000);
+  cluster.announceHome();
+  await cluster.waitUntilIdle();
+});
+
+test("a job in another database of the site also keeps the lease from its home", async () => {
+  await using cluster = await startRegions();
+  const auxiliary = new SiteLink({} as NodeWriteLease);
+  auxiliary.follow(cluster.a.lease.site, "queue.db");
+  auxiliary.jobs.recordWrite(cluster.now());
+  auxiliary.leave();
+  cluster.announceHome();
+  await cluster.sleep(3_000);
+  assert.equal(cluster.a.lease.holder, undefined);
 });
 
 test("an idle home passes a request on at once while a job has locked another database of the site", async () => {
