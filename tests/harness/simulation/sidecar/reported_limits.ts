@@ -24,15 +24,19 @@ function isUndoneByRepetition(failure: string, reports: readonly Report[]): bool
     );
 }
 
-/** Recognizes a dropped column's value in an added column, if a node has taken the two columns for one renamed column. */
+/** Recognizes a dropped column's values in an added column, if a node has taken the two columns for one renamed column. */
 function isFalseRename(failure: string, reports: readonly Report[]): boolean {
-  const [changed = "", lost = "", ...others] = failure.split("\n");
-  const [, table, token, added, value] = /^value changed: (\w+) (\S+) .*has (\w+) = (\S+),/.exec(changed) ?? [];
-  const [, dropped] = /^lost silently: (\w+) /.exec(lost) ?? [];
-  return others.length === 0 && lost.startsWith(`lost silently: ${dropped} = ${value} of ${table} ${token},`) &&
-    reports.some((one) =>
-      one.code === "column_renamed" && one.table === table && one.reason === `renamed from ${dropped} to ${added}`
-    );
+  const lines = failure.split("\n");
+  const [changes, losses] = [lines.slice(0, lines.length / 2), lines.slice(lines.length / 2)];
+  return changes.length === losses.length && changes.every((changed) => {
+    const [, table, token, added, value] = /^value changed: (\w+) (\S+) .*has (\w+) = (\S+),/.exec(changed) ?? [];
+    return losses.some((lost) => {
+      const [, dropped] = /^lost silently: (\w+) /.exec(lost) ?? [];
+      const reason = `renamed from ${dropped} to ${added}`;
+      return lost.startsWith(`lost silently: ${dropped} = ${value} of ${table} ${token},`) &&
+        reports.some((one) => one.code === "column_renamed" && one.table === table && one.reason === reason);
+    });
+  });
 }
 
 /** Recognizes one post that its own node could not fit into a migration, and its orphans. It must be in the conflict log. */
@@ -63,10 +67,6 @@ function isReported(difference: string, reports: readonly Report[]): boolean {
 
   const [, referring, reference] = /^value changed: (\w+) .* has (\w+) = /.exec(difference) ?? [];
   if (referring && find("references_uncertain", referring).some(({ column }) => column === reference)) return true;
-
-  // Only the first node is restored with the broker, and can generate a lost row's ID again.
-  const mayHaveReusedId = /^value changed: (post|comment) \S+ \(inserted by n1\)/.test(difference);
-  if (mayHaveReusedId && reports.some(({ message }) => /IDs were used again/.test(String(message)))) return true;
 
   const [, orphan] = /^update lost: (\w+) .* from ON DELETE SET NULL$/.exec(difference) ??
     /^delete lost: (\w+) .* deleted by ON DELETE CASCADE$/.exec(difference) ?? [];
