@@ -3,7 +3,7 @@ import type { Registry } from "../core/broker_interface.ts";
 import type { Problems } from "../core/problems.ts";
 import { jsonKey, supportsWatch } from "../core/registry_client.ts";
 import { runTask, type TaskContext } from "../core/task_runner.ts";
-import type { MovedRow } from "../sqlite/image/move_ids.ts";
+import type { MovedRow, ReusedId } from "../sqlite/image/move_ids.ts";
 import { NODES_KEY } from "./status_poll.ts";
 import type { VersionVector } from "./version_vector.ts";
 import { isRestrictedId, may, selectTrusted } from "../core/roles.ts";
@@ -22,6 +22,8 @@ export interface Republication {
   /** The time of the newest message of the continuing streams. */
   readonly at: number;
   readonly moved: readonly MovedRow[];
+  /** The IDs that the cluster may have generated again, and that no move shows because that node has no such row. */
+  readonly reused?: readonly ReusedId[];
   readonly isDone: boolean;
 }
 
@@ -43,6 +45,14 @@ export async function reportSplit(registry: Registry, id: string): Promise<void>
 /** A full member does not rely on a device's claim to have published lost changes, and publishes its own. */
 export function selectCredible(records: readonly Republication[], { restriction }: Registry): Republication[] {
   return records.filter(({ by }) => !may(restriction, "be trusted") || !isRestrictedId(by));
+}
+
+/** Only the latest record needs its IDs, and the entry has no room for more. */
+export function omitIds<T extends object>(
+  record: T & { readonly reused?: unknown },
+): Omit<T, "reused"> & { moved: [] } {
+  const { reused: _, ...rest } = record;
+  return { ...rest, moved: [] };
 }
 
 /** Returns the name of another member that has not finished publishing lost changes. */

@@ -10,6 +10,7 @@ import {
   removeHolder,
   resizeHolder,
 } from "../../cluster/partition_map.ts";
+import { omitIds } from "../../cluster/splits.ts";
 import { isRestrictedId, may } from "../../core/roles.ts";
 import { EXPECTED_REVISION_HEADER } from "../../nats/kv_store.ts";
 import type { Identity } from "./identity.ts";
@@ -77,6 +78,7 @@ const republicationSchema = v.strictObject({
   at: v.number(),
   seen: v.array(vectorSchema),
   moved: v.array(v.strictTuple([v.string(), rowId, rowId])),
+  reused: v.optional(v.array(v.strictTuple([v.string(), rowId]))),
   isDone: v.boolean(),
 });
 
@@ -228,17 +230,19 @@ async function checkSplits(before: string | undefined, after: unknown, node: Ide
   const own = v.parse(v.array(republicationSchema), later.republished.filter(({ by }) => isOwn(by)));
   ensure(own.length === 0 || may(node.restriction, "change rows"), "it cannot publish rows");
   const ids = later.nodes.filter(isOwn);
-  requireSmall([ids, own.map((record) => ({ ...record, moved: [] }))]);
+  requireSmall([ids, own.map(omitIds)]);
   for (const id of new Set([...ids, ...own.map(({ by }) => by)])) await node.useId(id);
 }
 
-/** A new record may drop the moved rows from the earlier records of restricted nodes. Everything else must stay. */
+/** A new record may drop the IDs from the earlier records of restricted nodes. Everything else must stay. */
 function keepsSplits(earlier: Splits, later: Splits): boolean {
   const keepsRecords = earlier.republished.length === later.republished.length &&
     earlier.republished.every((record, index) => {
       const isUnchanged = isDeepStrictEqual(record, later.republished[index]);
-      const onlyDropsMoved = isDeepStrictEqual({ ...record, moved: [] }, later.republished[index]);
-      return isUnchanged || (isRestrictedId(record.by) && onlyDropsMoved);
+      const onlyDropsIds = [omitIds(record), { ...record, moved: [] }].some((shortened) =>
+        isDeepStrictEqual(shortened, later.republished[index])
+      );
+      return isUnchanged || (isRestrictedId(record.by) && onlyDropsIds);
     });
   return keepsRecords && isDeepStrictEqual(earlier.nodes, later.nodes);
 }

@@ -5,7 +5,7 @@ import { readSchema, type Table } from "../../sqlite/catalog/introspect.ts";
 import { takeCollidingTables } from "../../sqlite/changelog/initial_entries.ts";
 import { openDatabase } from "../../sqlite/driver/connection.ts";
 import { fold, id, indexOfName } from "../../sqlite/driver/quote.ts";
-import { failReusedId, IdMoves, type MovedRow } from "../../sqlite/image/move_ids.ts";
+import { failReusedId, IdMoves, type MovedRow, type ReusedId } from "../../sqlite/image/move_ids.ts";
 import {
   createRecordTest,
   listAdoptedOrphans,
@@ -161,11 +161,13 @@ export interface LostRowsJob {
   readonly moved: readonly MovedRow[];
   /** The IDs that the cluster has generated since the loss, by folded table name. */
   readonly generated: ReadonlyMap<string, readonly bigint[]>;
+  /** Such IDs from the record of another node, which cannot tell this node's unread inserts from the cluster's. */
+  readonly reused?: readonly ReusedId[];
 }
 
 /** Moves the rows that the streams have lost, if the cluster has reused their IDs, and marks the resync as started. */
-export function renumberLostRows(context: JobContext, { snapshotPath, moved, generated }: LostRowsJob): MovedRow[] {
-  const { db } = context;
+export function renumberLostRows(context: JobContext, job: LostRowsJob): MovedRow[] {
+  const [{ db }, { snapshotPath, moved, generated, reused = [] }] = [context, job];
   using snapshot = openDatabase(snapshotPath);
   const [{ encoding }, highestIds] = [readSchema(snapshot, true), readHighestIds(snapshot)];
   let result: MovedRow[] = [];
@@ -176,7 +178,9 @@ export function renumberLostRows(context: JobContext, { snapshotPath, moved, gen
       moves.move(table, moved.filter(([one]) => one === name).map(([, from, to]) => [BigInt(from), BigInt(to)]));
     }
     const separate = ([name, table]: [string, Table]) => {
-      const ids = generated.get(name) ?? [];
+      const recorded = reused.filter(([one]) => one === name).map(([, rowId]) => BigInt(rowId));
+      const own = recorded.length > 0 ? readPendingInserts(db, table) : undefined;
+      const ids = [...generated.get(name) ?? [], ...recorded.filter((rowId) => !own!.has(rowId))];
       const source = { db: snapshot, encoding, tableSql: id(table.name), columns: table.columns, chosenId: 0n };
       const [rivals, isSameRecord] = [readRivals(source, table, ids), createRecordTest(table, moves)];
       const [finder, pending] = [new RowFinder(db, table, schema.encoding), readPendingIds(db, table)];

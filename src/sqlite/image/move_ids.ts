@@ -36,6 +36,9 @@ export type Move = readonly [from: bigint, to: bigint];
 /** A `Move` as JSON, with the folded table name. */
 export type MovedRow = readonly [table: string, from: string, to: string];
 
+/** An ID as JSON, with the folded table name. */
+export type ReusedId = readonly [table: string, id: string];
+
 type IdColumn = readonly [table: string, column: string];
 
 export class IdMoves {

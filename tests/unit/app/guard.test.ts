@@ -234,6 +234,15 @@ test("a device changes only its own ID partition and split record, and cannot us
   entries.set("splits", JSON.stringify({ nodes: [SERVER], republished: [] }));
   assert.equal(await write("splits", { nodes: [SERVER, id], republished: [] }), "passed");
   assert.match(await write("splits", { nodes: [id], republished: [] }), /more than its own/);
+  const claim = { by: id, time: 1, at: 2, seen: [], moved: [], isDone: false };
+  const writeClaims = (...republished: unknown[]) => write("splits", { nodes: [SERVER], republished });
+  assert.equal(await writeClaims({ ...claim, reused: Array(10_000).fill(["t", "64"]) }), "passed");
+  assert.notEqual(await writeClaims({ ...claim, reused: [["t", "six"]] }), "passed");
+  entries.set(
+    "splits",
+    JSON.stringify({ nodes: [SERVER], republished: [{ ...claim, by: SERVER, reused: [["t", "64"]] }] }),
+  );
+  assert.match(await writeClaims({ ...claim, by: SERVER }), /more than its own/);
 });
 
 test("a key has a limited number of node IDs, consumers and snapshot requests, across its connections", async () => {
