@@ -161,7 +161,7 @@ export interface LostRowsJob {
   readonly moved: readonly MovedRow[];
   /** The IDs that the cluster has generated since the loss, by folded table name. */
   readonly generated: ReadonlyMap<string, readonly bigint[]>;
-  /** Such IDs from the record of another node, which cannot tell this node's unread inserts from the cluster's. */
+  /** Such IDs from another node's record. They can include the IDs of this node's pending inserts, which stay. */
   readonly reused?: readonly ReusedId[];
 }
 
@@ -169,7 +169,7 @@ export interface LostRowsJob {
 export function renumberLostRows(context: JobContext, job: LostRowsJob): MovedRow[] {
   const [{ db }, { snapshotPath, moved, generated, reused = [] }] = [context, job];
   using snapshot = openDatabase(snapshotPath);
-  const [{ encoding }, highestIds] = [readSchema(snapshot, true), readHighestIds(snapshot)];
+  const [{ tables: others, encoding }, highestIds] = [readSchema(snapshot, true), readHighestIds(snapshot)];
   let result: MovedRow[] = [];
   renumber(context, readPositions(snapshot).get(0)?.time ?? 0, ({ captured, schema }, moves) => {
     markResyncStarted(db);
@@ -178,10 +178,13 @@ export function renumberLostRows(context: JobContext, job: LostRowsJob): MovedRo
       moves.move(table, moved.filter(([one]) => one === name).map(([, from, to]) => [BigInt(from), BigInt(to)]));
     }
     const separate = ([name, table]: [string, Table]) => {
+      // The cluster may have migrated since another node's record.
+      const other = others.get(name);
+      if (other === undefined) return false;
+      const inserted = readPendingIds(db, table, `op = ${OP_INSERT}`);
       const recorded = reused.filter(([one]) => one === name).map(([, rowId]) => BigInt(rowId));
-      const own = recorded.length > 0 ? readPendingInserts(db, table) : undefined;
-      const ids = [...generated.get(name) ?? [], ...recorded.filter((rowId) => !own!.has(rowId))];
-      const source = { db: snapshot, encoding, tableSql: id(table.name), columns: table.columns, chosenId: 0n };
+      const ids = [...generated.get(name) ?? [], ...recorded.filter((rowId) => !inserted.has(rowId))];
+      const source = { db: snapshot, encoding, tableSql: id(other.name), columns: other.columns, chosenId: 0n };
       const [rivals, isSameRecord] = [readRivals(source, table, ids), createRecordTest(table, moves)];
       const [finder, pending] = [new RowFinder(db, table, schema.encoding), readPendingIds(db, table)];
       const colliding = ids.filter((rowId) => {

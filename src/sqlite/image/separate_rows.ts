@@ -70,9 +70,9 @@ export function readDeletedInserts(db: Database, table: Table, rows: GapRows): S
   return new Set(keys.filter(rows.createInsertTest()).flat());
 }
 
-/** Returns the IDs in all pending entries. A row that REPLACE has displaced can have entries, but no delete. */
-export function readPendingIds(db: Database, { name, key }: Table): Set<bigint> {
-  const select = `SELECT ${id(valueColumn(key[0]!))} FROM main.${id(logName(name))} WHERE ${IS_ENTRY}`;
+/** Returns the IDs in the pending entries. A row that REPLACE has displaced can have entries, but no delete. */
+export function readPendingIds(db: Database, { name, key }: Table, conditionSql = IS_ENTRY): Set<bigint> {
+  const select = `SELECT ${id(valueColumn(key[0]!))} FROM main.${id(logName(name))} WHERE ${conditionSql}`;
   return new Set(db.prepare(select).all().flat() as bigint[]);
 }
 
