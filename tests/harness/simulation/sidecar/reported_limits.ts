@@ -62,6 +62,9 @@ function isReported(difference: string, reports: readonly Report[]): boolean {
   const [, overwritten] = /^lost silently: \w+ = \S+ of (\w+)/.exec(difference) ?? [];
   if (overwritten && has("conflicts_unchecked", overwritten)) return true;
 
+  // Only the node that reads its insert back can notice that an equal concurrent one has set the same count.
+  if (difference.startsWith("votes lost: ")) return has("conflicts_unchecked", "vote");
+
   const [, child] = /^lost silently: post = \S+ of (\w+)/.exec(difference) ?? [];
   if (child) return has("orphans_adopted", child);
 
