@@ -3,6 +3,7 @@
  * a value that it started from. See docs/internals/migrations.md#pending-writes.
  */
 import type { ClassifiedEntry, LogShape } from "../../sqlite/changelog/change_log.ts";
+import { hasMark } from "../../sqlite/changelog/stamp_marks.ts";
 import { OP_MERGED_UPDATE } from "../../sqlite/changelog/update_classifier.ts";
 import { fold } from "../../sqlite/driver/quote.ts";
 import {
@@ -76,6 +77,7 @@ export class ValueMerge {
       const mayBeCleared = repetition !== undefined && entries.some((entry) => mayWriteUnlogged(shape, entry, column));
       return uncaptured?.includes(column) || mayBeCleared ? "loses" : "superseded";
     }
+    if (repetition === undefined && isEarlyCorrection(entries, column)) return "superseded";
     if (repetition === undefined) {
       if (history.some((value) => isSameOrConverted(value, cluster[column]!))) return "stands";
       if (shape.merge?.max.includes(fold(shape.columns[column]!)) && isLarger(values[column]!, history[0]!)) {
@@ -122,6 +124,16 @@ export class ValueMerge {
     }
     return { history, changes, hasStart };
   }
+}
+
+/**
+ * Returns true if a column's last change only repeats another node's value after a whole row that is still pending. That
+ * row has overwritten nothing yet, so a differing value in the image is the newer one.
+ */
+function isEarlyCorrection(entries: readonly ClassifiedEntry[], column: number): boolean {
+  const last = entries.findLast((entry) => listWritten(entry).includes(column));
+  return last !== undefined && hasMark(last, "merge") &&
+    entries.some(({ seq, classification }) => seq < last.seq && classification?.kind !== "patch");
 }
 
 function isLogged({ backfilledThrough }: LogShape, { seq }: ClassifiedEntry, column: number): boolean {
