@@ -141,7 +141,7 @@ export class PublishedEntries {
     for (const [shard, sentLog] of sentLogs.entries()) {
       for (const { frame } of readBatches(sentLog, accepted[shard])) {
         const entries = new LocalEntries(mapping, frame);
-        entries.settleBlobs(frame, applier.cursor(shard).time);
+        entries.settleBlobs(undefined, applier.cursor(shard).time);
         for (const [log, { seqs }] of entries.logs) {
           work.sums.skip(mapping, log, seqs);
           work.discardEntries(log, seqs);
