@@ -60,7 +60,10 @@ export class ValueMerge {
   /** Returns the outcome for each column in which the two rows differ. */
   decideRow(pair: RowPair): Map<number, Outcome> {
     const differing = this.columns.filter((column) => !isIdenticalValue(pair.values[column]!, pair.cluster[column]!));
-    return new Map(differing.map((column) => [column, this.decideValue(pair, column)]));
+    return new Map(differing.map((column) => {
+      const outcome = this.decideValue(pair, column);
+      return [column, outcome === "stands" && isDoubtfulCorrection(pair.entries, column) ? "wins" : outcome];
+    }));
   }
 
   private decideValue({ key, values, cluster, entries, isNew, uncaptured }: RowPair, column: number): Outcome {
@@ -77,7 +80,6 @@ export class ValueMerge {
       const mayBeCleared = repetition !== undefined && entries.some((entry) => mayWriteUnlogged(shape, entry, column));
       return uncaptured?.includes(column) || mayBeCleared ? "loses" : "superseded";
     }
-    if (repetition === undefined && isEarlyCorrection(entries, column)) return "superseded";
     if (repetition === undefined) {
       if (history.some((value) => isSameOrConverted(value, cluster[column]!))) return "stands";
       if (shape.merge?.max.includes(fold(shape.columns[column]!)) && isLarger(values[column]!, history[0]!)) {
@@ -127,10 +129,10 @@ export class ValueMerge {
 }
 
 /**
- * Returns true if a column's last change only repeats another node's value after a whole row that is still pending. That
- * row has overwritten nothing yet, so a differing value in the image is the newer one.
+ * Returns true if a column's last change only repeats another node's value, after a whole row that is still pending.
+ * The image may then have the former value because an earlier whole row has landed, or because it was written again.
  */
-function isEarlyCorrection(entries: readonly ClassifiedEntry[], column: number): boolean {
+function isDoubtfulCorrection(entries: readonly ClassifiedEntry[], column: number): boolean {
   const last = entries.findLast((entry) => listWritten(entry).includes(column));
   return last !== undefined && hasMark(last, "merge") &&
     entries.some(({ seq, classification }) => seq < last.seq && classification?.kind !== "patch");

@@ -26,7 +26,6 @@ import type { TextEncoding } from "../driver/values.ts";
 import type { Conflict } from "../metadata/conflicts.ts";
 import type { ClassifiedEntry, LogShape } from "../changelog/change_log.ts";
 import { EntryReader, type StoredEntry } from "../changelog/entry_reader.ts";
-import { hasMark } from "../changelog/stamp_marks.ts";
 import { logName, valueColumn } from "../changelog/triggers.ts";
 import { OP_BEFORE_IMAGE, OP_WITHDRAWN } from "../changelog/update_classifier.ts";
 
@@ -237,10 +236,7 @@ function findColumn(columns: readonly string[], name: string): number {
   return columns.findIndex((column) => fold(column) === fold(name));
 }
 
-function addEntry(row: PendingRow, entry: ClassifiedEntry, table: Table, shape?: LogShape): void {
-  const { seq, op, before, values } = entry;
-  // While the entry that it corrects is pending, a correction only repeats a value that the cluster still has.
-  const isRepeated = row.written !== undefined && hasMark(entry, "merge");
+function addEntry(row: PendingRow, { seq, op, before, values }: ClassifiedEntry, table: Table, shape?: LogShape): void {
   if (op === OP_DELETE) return void (row.written = undefined);
   row.isWhole ||= before === undefined;
   row.written ??= new Map();
@@ -250,9 +246,7 @@ function addEntry(row: PendingRow, entry: ClassifiedEntry, table: Table, shape?:
     const isUnchanged = table.keyIndexes.includes(column) || (before && isIdenticalValue(before[column]!, value));
     const isCombined = shape?.merge?.max.includes(fold(table.columns[column]!));
     const isUnlogged = seq <= (shape?.backfilledThrough.get(column) ?? 0);
-    if (isUnchanged || isCombined || isUnlogged) continue;
-    if (isRepeated) row.written.delete(column);
-    else row.written.set(column, describeValue(value));
+    if (!isUnchanged && !isCombined && !isUnlogged) row.written.set(column, describeValue(value));
   }
 }
 
