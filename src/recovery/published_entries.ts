@@ -33,6 +33,7 @@ import type { SentFrame, SentLog } from "../state/sent_log.ts";
 import { DISCARDED_FILE } from "../state/set_aside.ts";
 import type { LastAccepted } from "../wire/acceptance.ts";
 import { readFrameSeqs } from "../wire/frame_codec.ts";
+import { SkippedBlobs } from "./skipped_blobs.ts";
 
 /** The last message that the cluster has accepted from this node, by shard. */
 export type OwnAccepted = readonly (LastAccepted | undefined)[];
@@ -136,13 +137,18 @@ export class PublishedEntries {
   }
 
   /** Deletes the entries of the accepted batches that the sent logs list, and reports their unchecked conflicts. */
-  acknowledge({ sentLogs, mapping, applier }: Engine, accepted: OwnAccepted, work: ApplyTransaction): void {
-    const tables = new Set<string>();
+  acknowledge(
+    { sentLogs, mapping, applier }: Engine,
+    accepted: OwnAccepted,
+    copy: Database,
+    work: ApplyTransaction,
+  ): void {
+    const [tables, blobs] = [new Set<string>(), new SkippedBlobs(mapping, copy)];
     for (const [shard, sentLog] of sentLogs.entries()) {
       for (const { frame } of readBatches(sentLog, accepted[shard])) {
         const entries = new LocalEntries(mapping, frame);
-        entries.settleBlobs(undefined, applier.cursor(shard).time);
         for (const [log, { seqs }] of entries.logs) {
+          blobs.settle(log, seqs, applier.cursor(shard).time);
           work.sums.skip(mapping, log, seqs);
           work.discardEntries(log, seqs);
           tables.add(log.shape.table);

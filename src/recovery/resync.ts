@@ -314,7 +314,7 @@ export class Resync {
         if (lost !== undefined && records.some(({ isDone }) => isDone)) {
           // The lost rows are about to be renumbered, after which the sent log no longer matches their entries.
           const accepted = lost.findOwnAccepted(readOwnAccepted(engine, copy));
-          await write((work) => this.published.acknowledge(engine, accepted, work));
+          await write((work) => this.published.acknowledge(engine, accepted, copy, work));
         }
         await lost?.begin(copy);
         const obstacle = await new ResyncSteps(this.options, db, replication, copy, this.published, lost).run();

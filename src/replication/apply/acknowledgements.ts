@@ -91,17 +91,14 @@ export class LocalEntries {
     });
   }
 
-  /**
-   * Updates the watches of blobs to the contents that the frame has. Call it before the entries are deleted.
-   * @param frame undefined if its values are unknown, as in the sent log
-   */
-  settleBlobs(frame: Uint8Array | undefined, time: number): void {
+  /** Updates the watches of blobs to the contents that the frame has. Call it before the entries are deleted. */
+  settleBlobs(frame: Uint8Array, time: number): void {
     let sent: Map<number, Change[]> | undefined;
     for (const [log, { seqs }] of this.matched) {
       this.mapping.blobs.find(log.shape.table)?.settle(log, seqs, time, ({ seq, stamp, values }, column) => {
-        sent ??= frame && Map.groupBy(decodeFrame(frame).flatMap(({ changes }) => changes), (change) => change.seq);
-        const change = sent?.get(seq)?.find((change) => isSameStamp(stamp, change.stamp));
-        // If the sent values are unknown or had other columns, the contents may be published again, but cannot be missed.
+        sent ??= Map.groupBy(decodeFrame(frame).flatMap(({ changes }) => changes), (change) => change.seq);
+        const change = sent.get(seq)?.find((change) => isSameStamp(stamp, change.stamp));
+        // If the columns have changed since, the contents may be published again, but cannot be missed.
         return (change?.values.length === values.length ? change.values : values)[column]!;
       });
     }

@@ -6,8 +6,15 @@ import { DiskCluster } from "../../harness/in_process/disk_cluster.ts";
 
 const SCHEMA = "CREATE TABLE file(id INTEGER PRIMARY KEY, name, data BLOB)";
 
-for (const filled of ["never", "before it is sent", "after it is sent"]) {
-  test(`a node resyncs past its own unread blob, which is filled ${filled}`, async () => {
+const CASES = [
+  { filled: "never", contents: "00000000" },
+  { filled: "before it is sent", contents: "64617461" },
+  { filled: "after it is sent", contents: "64617461" },
+  { filled: "before it is sent", edit: "UPDATE file SET data = x'01020304'", contents: "01020304" },
+];
+
+for (const { filled, edit = "", contents } of CASES) {
+  test(`a node resyncs past its own unread blob, which is filled ${filled}${edit && " and edited elsewhere"}`, async () => {
     await using cluster = await DiskCluster.create(SCHEMA);
     const { stream } = cluster;
     const [server, writer] = [await cluster.add(), await cluster.add()];
@@ -26,14 +33,10 @@ for (const filled of ["never", "before it is sent", "after it is sent"]) {
     if (filled === "after it is sent") fill();
     writer.write("INSERT INTO file VALUES (2, 'offline', NULL)");
     await cluster.expectRows("SELECT name FROM file", ["sent"]);
-    await server.publish("INSERT INTO file VALUES (3, 'server', NULL)");
+    await server.publish(`${edit}; INSERT INTO file VALUES (3, 'server', NULL)`);
     cluster.expireHistory();
     await writer.start();
     await cluster.waitFor(() => writer.findEvent("conflicts_unchecked") !== undefined, true);
-    const contents = filled === "before it is sent" ? "64617461" : "00000000";
     await cluster.expectRows("SELECT name, hex(data) FROM file", [`sent ${contents}`, "offline ", "server "]);
-    // The node cannot tell unsent contents from sent ones that another node has replaced since, so it logs them.
-    const logged = "SELECT instr(hex(loser), '64617461') > 0 FROM __marmot__conflicts";
-    await cluster.expectRows(logged, filled === "after it is sent" ? ["1"] : []);
   });
 }
