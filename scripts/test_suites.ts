@@ -42,7 +42,6 @@ const SLOW_UNITS: Names = [
   "unit/replication/keyless_tables",
   "unit/node/faults",
   "unit/replication/lease/lease_handover",
-  "unit/replication/lease/lease_home",
   "unit/replication/lease/local_undo",
   "unit/backup/recovery_points",
   "unit/backup/restored_settings",

@@ -1,10 +1,9 @@
-/** Tests that brokers which are far apart name the lease's home, and move their leaders to the visitors' writes. */
+/** Tests that brokers which are far apart move their leaders to the visitors' writes. */
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { ClusterInspector } from "../../src/broker/server/cluster_view.ts";
 import type { RoundTrips } from "../../src/broker/server/distances.ts";
 import { encodeJson } from "../../src/wire/bytes.ts";
-import { decodeHomeNotice } from "../../src/wire/lease_home.ts";
 import { waitUntil } from "../harness/processes/cluster.ts";
 import { eventually } from "../harness/servers/embedded.ts";
 import { ThreeBrokers } from "../harness/servers/three_brokers.ts";
@@ -25,32 +24,23 @@ function addDistance(): Disposable {
   return { [Symbol.dispose]: () => void Object.assign(prototype, { fetchRoundTrips, fetchDistances }) };
 }
 
-test("distant brokers name the stream's leader as the lease's home, and move it to the region that writes", async () => {
+test("distant brokers move their leaders to the region that writes", async () => {
   using _distance = addDistance();
   await using brokers = await ThreeBrokers.start(FAST_TIMINGS);
   await using client = await brokers.all[0]!.client();
   const { connection, manager } = client;
   await eventually(() => manager.streams.add({ name: STREAM, subjects: [STREAM], num_replicas: 3 }));
-  let [writer, home]: (string | undefined)[] = [brokers.all[0]!.server.name, undefined];
-  connection.subscribe("_INBOX.shop-forwarding.home", {
-    callback: (_, { data }) => void (home = decodeHomeNotice(data)?.server),
+  await using stack = new AsyncDisposableStack();
+  const inspector = stack.adopt(new ClusterInspector(brokers.all[0]!.server), (opened) => opened.close());
+  const readLeader = () => eventually(async () => (await manager.streams.info(STREAM)).cluster?.leader);
+  // Without reports, the stream would stay with the metadata leader.
+  const first = await eventually(async () => {
+    const { leader } = await inspector.fetchView(false);
+    assert.ok(leader !== undefined && leader === await readLeader());
+    return leader;
   });
-  using stack = new DisposableStack();
-  let canHold = false;
-  const report = () =>
-    connection.publish(
-      "_INBOX.shop-forwarding.writes",
-      encodeJson({ stream: STREAM, server: writer, canHold, count: 5 }),
-    );
+  const server = brokers.all.find((broker) => broker.server.name !== first)!.server.name;
+  const report = () => connection.publish("_INBOX.shop-forwarding.writes", encodeJson({ server, count: 5 }));
   stack.adopt(setInterval(report, 500), clearInterval);
-  const waitUntilHomeLeads = () =>
-    eventually(async () => {
-      const { cluster } = await manager.streams.info(STREAM);
-      assert.ok(home !== undefined);
-      assert.equal(cluster?.leader, home);
-    });
-  await waitUntilHomeLeads();
-  [writer, canHold] = [brokers.all.find(({ server }) => server.name !== home)!.server.name, true];
-  await waitUntil("the home has moved", () => home === writer, { timeoutMs: 180_000 });
-  await waitUntilHomeLeads();
+  await waitUntil("the leader has moved", async () => await readLeader() === server, { timeoutMs: 180_000 });
 });

@@ -3,16 +3,15 @@
  * shutdown.
  */
 import { setTimeout as sleep } from "node:timers/promises";
-import { headers, type Msg, type NatsConnection } from "@nats-io/transport-node";
+import { headers, type NatsConnection } from "@nats-io/transport-node";
 import { runTask } from "../../core/task_runner.ts";
 import { BrokerUnreachableError, ClusterNotFormedError } from "../../core/errors.ts";
 import type { Log } from "../../core/runtime_interface.ts";
 import { createFileAuthenticator } from "../../nats/credentials.ts";
 import { connectTransport, LOCAL_REQUEST_OPTIONS } from "../../nats/transport.ts";
 import { systemRuntime } from "../../runtime/system_runtime.ts";
-import { encodeJson } from "../../wire/bytes.ts";
-import { decodeWriteReport, HOME_SUBJECT, type HomeNotice, WRITES_SUBJECT } from "../../wire/lease_home.ts";
 import { decodePulse, PULSE_SUBJECT } from "../../wire/lease_pulse.ts";
+import { decodeWriteReport, WRITES_SUBJECT } from "../../wire/write_report.ts";
 import { type ClusterOptions, formatHostPort } from "./server_config.ts";
 import { RegionDetector } from "./distances.ts";
 import { chooseLeaderTransfer } from "./leader_balancing.ts";
@@ -102,8 +101,6 @@ export class ClusterMonitor {
   readonly #residence = new LeaseResidence();
   readonly #regions = new RegionDetector();
   readonly #demand = new WriteDemand();
-  /** The latest view, while this broker is the metadata leader. */
-  #view: ClusterView | undefined;
   #client: Promise<NatsConnection> | undefined;
 
   constructor(
@@ -201,13 +198,13 @@ export class ClusterMonitor {
     }
     this.#regions.record(await this.#inspector.fetchRoundTrips());
     if (role === "leader") await this.#placeLeaders();
-    else [this.#leaders, this.#view] = ["", undefined];
+    else this.#leaders = "";
   }
 
   /** Moves leaders, but only after leadership has been stable for a while. */
   async #placeLeaders(): Promise<void> {
     const client = await (this.#client ??= this.#connect());
-    const view = this.#view = await this.#inspector.fetchLocalView(true);
+    const view = await this.#inspector.fetchLocalView(true);
     const leaders = serializeLeaders(view);
     if (leaders !== this.#leaders) [this.#leaders, this.#stableSince] = [leaders, performance.now()];
     if (performance.now() - this.#stableSince < this.timings.rebalanceAfterMs) return;
@@ -224,8 +221,6 @@ export class ClusterMonitor {
     const view = await this.#inspector.fetchView(true);
     if (!mayGather(view) || this.#shutdown.signal.aborted || performance.now() < this.#heldUntil) return;
     const moves = listGatheringTransfers(view, home);
-    // Until the next poll, it would name the former leader as the lease's home.
-    if (moves.length > 0) this.#view = undefined;
     await Promise.all(moves.map((move) => stepDown(client, move)));
     if (home !== local.self) await this.#inspector.transferMetaLeadership(home);
     if (moves.length > 0) this.log.info("stream leaders moved to one broker", { to: home, streams: moves.length });
@@ -237,17 +232,6 @@ export class ClusterMonitor {
     if (!this.#regions.spansRegions || !this.#demand.hasWrites(now)) return undefined;
     if (now - this.#stableSince < DEMAND_WINDOW_MS) return undefined;
     return this.#demand.chooseLeader(current, await this.#inspector.fetchDistances(), now);
-  }
-
-  /** Counts a node's writes, and tells all nodes where the lease belongs. */
-  #handleWriteReport(client: NatsConnection, { subject, data }: Msg): void {
-    const [view, report] = [this.#view, decodeWriteReport(data)];
-    if (view === undefined || report === undefined || !this.#regions.spansRegions) return;
-    this.#demand.record(report, performance.now());
-    const server = view.streams.find(({ name }) => name === report.stream)?.leader;
-    if (server === undefined) return;
-    const notice: HomeNotice = { server, mayStay: view.size <= 3 };
-    client.publish(subject.slice(0, -WRITES_SUBJECT.length) + HOME_SUBJECT, encodeJson(notice));
   }
 
   /** Moves at most one stream leader. */
@@ -278,7 +262,10 @@ export class ClusterMonitor {
   #listen(client: NatsConnection): void {
     client.subscribe(HOLD_LEADERS_SUBJECT, { callback: () => void (this.#heldUntil = performance.now() + HOLD_MS) });
     client.subscribe(`_INBOX.*.${WRITES_SUBJECT}`, {
-      callback: (error, message) => void (error === null && this.#handleWriteReport(client, message)),
+      callback: (error, message) => {
+        const report = error === null && this.#regions.spansRegions ? decodeWriteReport(message.data) : undefined;
+        if (report !== undefined) this.#demand.record(report, performance.now());
+      },
     });
     client.subscribe(`_INBOX.*.${PULSE_SUBJECT}`, {
       callback: (error, message) => {

@@ -1,6 +1,6 @@
 /** Finds the broker that should lead a cluster which spans regions, from where its visitors have recently written. */
 import { sum } from "../../core/numbers.ts";
-import type { WriteReport } from "../../wire/lease_home.ts";
+import type { WriteReport } from "../../wire/write_report.ts";
 import { isDistant, type RoundTrips } from "./distances.ts";
 
 /** A broker must have been no worse in each period, so that alternating bursts do not move the leaders. */
@@ -32,8 +32,7 @@ export class WriteDemand {
     const reports = this.listRecent(now);
     const computeTotalMs = (leader: string) =>
       sum(reports.map(({ server, count }) => count * estimateWriteMs(distances, server, leader)));
-    const latest = new Map(reports.map(({ server, canHold }) => [server, canHold]));
-    const candidates = [...latest.keys()].filter((server) => latest.get(server));
+    const candidates = [...new Set(reports.map(({ server }) => server))];
     return candidates.toSorted((a, b) => computeTotalMs(a) - computeTotalMs(b)).find((candidate) => {
       const savings = reports.map(({ server, count, at }) => ({
         count,

@@ -35,9 +35,7 @@ export class Leftovers {
     folder: string,
   ) {
     this.file = join(folder, "files-checkpoint.json");
-    // An idle holder's work has left nothing, as after a clean stop.
-    const isClean = context.placed.isJoining || context.lease.session.isIdle;
-    this.checkpoint = isClean ? undefined : readReportFile(this.file);
+    this.checkpoint = context.placed.isJoining ? undefined : readReportFile(this.file);
   }
 
   /** Selects the new files since the checkpoint. Those of an import never count, whatever their times are. */

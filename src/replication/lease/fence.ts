@@ -2,19 +2,11 @@
  * Handles the revocation of this node's lease. From the commit that applies it until the ticket is settled, the node
  * publishes and applies nothing. Both facts are in the database, so a crash or a resync cannot skip the rewind.
  */
-import { assertInvariant } from "../../core/errors.ts";
 import type { Condition } from "../../core/problems.ts";
-import type { CommitSync } from "../../core/runtime_interface.ts";
 import { transaction } from "../../sqlite/driver/connection.ts";
 import { schemaVersion } from "../../sqlite/catalog/introspect.ts";
 import { readGaps } from "../../sqlite/metadata/capture_gaps.ts";
-import {
-  hasIdleRecord,
-  type IdleRecord,
-  readSettledTicket,
-  writeIdleRecord,
-  writeSettledTicket,
-} from "../../sqlite/metadata/rewind_state.ts";
+import { readSettledTicket, writeSettledTicket } from "../../sqlite/metadata/rewind_state.ts";
 import { listOpenTickets } from "../../wire/lease_records.ts";
 import type { Components } from "./components.ts";
 
@@ -24,14 +16,11 @@ export interface FenceOptions
   extends Pick<Components, "db" | "problems" | "lease" | "engine" | "migrations" | "inCommitWindow"> {
   /** Starts the rewind, which ends this session. Returns the reason if it cannot start. */
   readonly rewind: () => string | undefined;
-  readonly durability: CommitSync | undefined;
 }
 
 export class Fence {
   /** No ticket up to this one has unconfirmed writes, and none may admit more work. */
   settledTicket = 0;
-  /** The epoch of the database's idle record, if it has one. */
-  private idleEpoch: number | undefined;
   private readonly rewinding: Condition;
 
   constructor(private readonly options: FenceOptions) {
@@ -43,27 +32,11 @@ export class Fence {
   load(): boolean {
     const { db, engine } = this.options;
     this.settledTicket = readSettledTicket(db);
-    this.idleEpoch = hasIdleRecord(db, this.currentRecord) ? this.currentRecord.epoch : undefined;
     // Work is admitted only after its grant has been committed, so that commit records that it may have run.
     const [holder] = listOpenTickets(engine.applier.getAcceptanceState(0));
     const wasHolder = holder?.origin === engine.nodeId && holder.ticket > this.settledTicket;
     const isWithoutWork = engine.applier.getLastAccepted(0, engine.nodeId)?.lease?.withoutWork !== undefined;
-    return (wasHolder || this.isFenced) && !isWithoutWork && !this.isIdle;
-  }
-
-  /** True while the database records that no work has run since the last confirmation, even under an open ticket. */
-  get isIdle(): boolean {
-    return this.idleEpoch !== undefined;
-  }
-
-  /** False also once a new epoch has begun, because a start would then ignore the record. */
-  get isIdleRecordCurrent(): boolean {
-    return this.idleEpoch === this.currentRecord.epoch;
-  }
-
-  private get currentRecord(): IdleRecord {
-    const { nodeId, applier } = this.options.engine;
-    return { nodeId, epoch: applier.getLastAccepted(0, nodeId)?.epoch ?? 0 };
+    return (wasHolder || this.isFenced) && !isWithoutWork;
   }
 
   /** This node's latest revoked ticket as of the cursor, or 0. */
@@ -85,19 +58,6 @@ export class Fence {
     const { db, inCommitWindow } = this.options;
     inCommitWindow(() => transaction(db, "IMMEDIATE", () => writeSettledTicket(db, ticket)));
     this.settledTicket = ticket;
-  }
-
-  /** Work may be admitted only after the record has been cleared. Throws if the database is locked. */
-  recordIdle(isIdle: boolean): void {
-    const { db, lease, durability, inCommitWindow } = this.options;
-    assertInvariant(!isIdle || !lease.mayHaveUnconfirmed, "no idle record precedes a confirmation");
-    const record = isIdle ? this.currentRecord : undefined;
-    inCommitWindow(() => transaction(db, "IMMEDIATE", () => writeIdleRecord(db, record)));
-    // The stream has no release that could replace a record which a power cut has lost. Only a stop rejects the sync.
-    if (isIdle) durability?.makeDurable().catch(() => {});
-    // Rows follow this commit in the same file, but an upload could survive a power cut without it.
-    else if (lease.site.files !== undefined) db.walGuard?.syncWal();
-    this.idleEpoch = record?.epoch;
   }
 
   /** Resumes or rewinds a fenced node. Returns the time until the next call is due, in milliseconds. */

@@ -32,7 +32,6 @@ import { ConsecutiveIds, type ConsecutiveIdsOptions } from "./consecutive_ids.ts
 import type { LeaseMigrations } from "./context.ts";
 import { Fence, type FenceOptions } from "./fence.ts";
 import { HolderLiveness, type HolderLivenessOptions } from "./holder_liveness.ts";
-import { IdleTicket } from "./idle_ticket.ts";
 import { type LateCommitOptions, LateCommits } from "./late_commits.ts";
 import { LeasedBatches } from "./leased_batches.ts";
 import { EXCLUSIVE_TIMEOUT_MS, MAX_LEASED_MESSAGE_BYTES } from "./liveness.ts";
@@ -42,10 +41,11 @@ import { Offers } from "./offers.ts";
 import { ReadConflicts } from "./read_conflicts.ts";
 import { ReadWaiters } from "./read_waiters.ts";
 import { SchemaHandover } from "./schema_handover.ts";
-import { computeAuxiliaryPolicy, computeMainPolicy, decideTicket, type TicketPolicy } from "./ticket.ts";
+import { computeAuxiliaryPolicy, computeMainPolicy, decideTicket, LINGER_MS, type TicketPolicy } from "./ticket.ts";
 import { Turn } from "./turn.ts";
 import { type WriteFault, WriteFaults } from "./write_faults.ts";
 import { type ConfirmationRequest, isCommand, type LeaseSession } from "./write_lease.ts";
+import { WriteReports } from "./write_reports.ts";
 
 /** The polling interval for a confirmation that waits for a migration. */
 const MIGRATION_POLL_MS = 1_000;
@@ -84,7 +84,7 @@ export class LeaseProtocol implements LeaseSession {
   private readonly schemaHandover: SchemaHandover;
   private readonly consecutiveIds: ConsecutiveIds;
   private readonly offers: Offers;
-  private readonly idleTicket: IdleTicket;
+  private readonly writeReports: WriteReports;
   private readonly liveness: HolderLiveness;
   private readonly faults: WriteFaults;
   /** The open tickets in the received view, as of the last step. */
@@ -116,6 +116,7 @@ export class LeaseProtocol implements LeaseSession {
       options.capture.requestImmediateScan();
     });
     this.offers = new Offers(options);
+    this.writeReports = new WriteReports(options);
     this.liveness = new HolderLiveness(options, () => {
       const { waiters, running } = options.lease;
       return [...waiters, ...running, ...this.confirmations.listWork()].some(({ outlastsStalls }) => outlastsStalls);
@@ -131,7 +132,6 @@ export class LeaseProtocol implements LeaseSession {
     this.confirmations = new Confirmations({ ...options, clock: options.runtime.clock }, () => {
       if (this.intent?.use !== "exclusive") options.problems.recordEvent("requestChangedSchema");
     });
-    this.idleTicket = new IdleTicket(options, this.fence, this.confirmations);
     this.batches = new LeasedBatches(options.engine, options.nonce, this.confirmations, () => this.received);
     this.readConflicts = new ReadConflicts(options.db, options.engine, () => options.lease.site.readGuard);
     this.reads = new ReadWaiters({ ...options, isRewinding: () => this.isRewinding });
@@ -165,7 +165,6 @@ export class LeaseProtocol implements LeaseSession {
     this.confirmations.reject(this.closed, ["leased", "unleased", "barrier"]);
     this.reads.close();
     this.liveness.close();
-    this.offers.home.connect(undefined);
     for (const listener of lease.behindListeners) listener();
   }
 
@@ -174,23 +173,6 @@ export class LeaseProtocol implements LeaseSession {
     const { engine, lease } = this.options;
     const use = this.intent?.use ?? engine.applier.getLastAccepted(0, engine.nodeId)?.lease?.use;
     return use != null && lease.running.size === lease.ending.size;
-  }
-
-  get isIdle(): boolean {
-    return this.fence.isIdle;
-  }
-
-  get isLocked(): boolean {
-    return this.closed === undefined && this.lateCommits.isLocked;
-  }
-
-  /** True if the ticket must be released before the next batch. */
-  private get isReleaseDue(): boolean {
-    const { intent, options: { link, engine: { publishers: [publisher] } } } = this;
-    if (!this.idleTicket.hasUnleasedRows || publisher?.kind !== "ready") return false;
-    // The next step derives the intent of a new epoch.
-    const mayHaveTicket = intent?.epoch !== publisher.epoch || intent!.use !== null;
-    return mayHaveTicket && this.isInUse && link.isConnected && link.subscribers[0]!.isReceiving;
   }
 
   get cluster(): string {
@@ -228,7 +210,7 @@ export class LeaseProtocol implements LeaseSession {
     if (lease.session !== this || lease.running.size > 0) return false;
     if (!this.reads.isEmpty || lease.isStopping && this.isInUse) return true;
     const isGranted = lease.waiters.size > 0 && listOpenTickets(this.received)[0]?.origin === engine.nodeId;
-    return isGranted && (this.isIdle || !this.hasOnlyAcknowledgements);
+    return isGranted && !this.hasOnlyAcknowledgements;
   }
 
   /**
@@ -267,10 +249,9 @@ export class LeaseProtocol implements LeaseSession {
     return this.confirmations.hasLeased;
   }
 
-  /** Call it before publishing. Returns false if the next batch must wait for a release, or for a read's commit. */
+  /** Call it before publishing. Returns false if the next batch must wait for a read that may have committed. */
   admitBatch(): boolean {
     const { lease, engine: { capture, publishers } } = this.options;
-    if (this.isReleaseDue) return false;
     const guard = lease.site.readGuard;
     if (guard === undefined || (capture.isBetweenBatches(0) && !capture.hasUnread(0))) return true;
     return guard.admitBatch(
@@ -363,7 +344,7 @@ export class LeaseProtocol implements LeaseSession {
     const { lease, engine } = this.options;
     this.reads.step();
     this.isInUse ||= isLeaseInUse(this.received);
-    this.countWritesOutside(now);
+    this.countWritesOutside();
     this.offers.connect();
     const isIdle = !this.isInUse && lease.waiters.size === 0 && this.confirmations.isEmpty && !this.obstacles.isBlocked;
     if (isIdle && !this.followsMigration) return this.consecutiveIds.step(now, undefined);
@@ -380,12 +361,13 @@ export class LeaseProtocol implements LeaseSession {
     const delayMs = Math.min(
       this.obstacles.step(now, state),
       this.stepOffers(now),
+      this.writeReports.step(now, this.queue),
       this.liveness.step(now, this.queue, !this.cannotSync && this.turn?.mayKeepLease(now) === true),
       this.lateCommits.getDelayMs(now),
     );
     this.rejectOnStandby(now);
     if (this.fence.isFenced) return Math.min(delayMs, this.fence.step());
-    return Math.min(delayMs, this.advance(now), this.consecutiveIds.step(now, this.turn), this.stepIdleTicket(now));
+    return Math.min(delayMs, this.advance(now), this.recordIdleTicket(now), this.consecutiveIds.step(now, this.turn));
   }
 
   /** True if a migration needs the protocol, which otherwise rests in a cluster that runs no leased work. */
@@ -397,14 +379,13 @@ export class LeaseProtocol implements LeaseSession {
       listOpenTickets(this.received).length > 0;
   }
 
-  private countWritesOutside(now: number): void {
+  private countWritesOutside(): void {
     const { lease, capture: { scansWithChanges } } = this.options;
     const isOutside = this.isInUse && !lease.mayHaveUnconfirmed;
     if (isOutside) lease.recordWritesOutside(scansWithChanges - this.countedCommits);
-    if (scansWithChanges > this.countedCommits && !lease.mayHaveUnconfirmed) {
-      lease.site.jobs.recordWrite(now);
-      if (lease.site.files === undefined) lease.site.readGuard?.recordCommitWithoutLease();
-    }
+    const isStray = scansWithChanges > this.countedCommits && !lease.mayHaveUnconfirmed &&
+      lease.site.files === undefined;
+    if (isStray) lease.site.readGuard?.recordCommitWithoutLease();
     this.countedCommits = scansWithChanges;
   }
 
@@ -463,19 +444,12 @@ export class LeaseProtocol implements LeaseSession {
     const { queue, turn, offers, obstacles: { isBlocked, allowsForwarding } } = this;
     const isReleasing = this.intent?.use === null ||
       (turn !== undefined && (turn.revokedInEpoch !== undefined || !turn.mayKeepLease(now)));
-    const { waiters, running } = this.options.lease;
-    const mayHold = turn !== undefined || waiters.size > 0 || offers.home.wantsLease(now);
-    const fault = mayHold ? this.findFault(now) : undefined;
+    const { site, waiters, running } = this.options.lease;
+    const fault = turn !== undefined || waiters.size > 0 ? site.findFault(now) : undefined;
     this.isLockedByCommand = fault === "locked" && running.values().some(isCommand);
-    const delayMs = offers.step(now, { queue, isBlocked, allowsForwarding, isReleasing, fault, isIdle: this.isIdle });
+    const delayMs = offers.step(now, { queue, isBlocked, allowsForwarding, isReleasing, fault });
     turn?.observeContention(offers.contendedSince);
     return delayMs;
-  }
-
-  /** An idle home must commit to every database before it starts work, so there a job's transaction counts at once. */
-  private findFault(now: number): WriteFault | undefined {
-    const { site } = this.options.lease;
-    return site.findFault(now) ?? (this.isIdle && this.offers.home.isHere(now) && site.isLocked ? "locked" : undefined);
   }
 
   /** Fails the work that would have to wait until an exclusive application on another node ends. */
@@ -558,7 +532,6 @@ export class LeaseProtocol implements LeaseSession {
 
   private admitWaiters(now: number, intent: Intent): void {
     const { lease, engine } = this.options;
-    this.idleTicket.observeWaiters();
     const turn = lease.waiters.size === 0 || lease.site.isUnproven ? undefined : this.findOpenTurn(intent);
     if (turn === undefined || this.obstacles.isBlocked || turn.getPhase(now, this.fence.settledTicket) === "over") {
       return;
@@ -579,16 +552,13 @@ export class LeaseProtocol implements LeaseSession {
       if (isCommand(waiter) && intent.use === "request") continue;
       // A grant can arrive long after its request. The application must not start just before it has to stop.
       if (waiter.use === "exclusive" && remainingMs < EXCLUSIVE_TIMEOUT_MS / 2) continue;
-      // A forwarded request has just come through another broker.
-      if (this.idleTicket.mayBeCutOff && waiter.ticket === undefined) continue;
-      if (this.isIdle) this.fence.recordIdle(false);
       if (!this.consecutiveIds.prepareWork()) return;
       if (!lease.mayHaveUnconfirmed) this.admittedVersion = engine.installed.version;
       this.assertGrantApplied();
       this.confirmations.recordAdmission();
       lease.admit(waiter, engine.installed.version);
       turn.recordAdmission(now);
-      this.offers.recordAdmission(waiter, intent.use);
+      this.writeReports.recordAdmission(waiter, intent.use);
     }
   }
 
@@ -596,7 +566,6 @@ export class LeaseProtocol implements LeaseSession {
     const { engine: { applier, nodeId, publishers: [publisher] } } = this.options;
     const [holder] = listOpenTickets(applier.getAcceptanceState(0));
     assertInvariant(holder?.origin === nodeId && !this.fence.isFenced, "work is admitted only under an applied grant");
-    assertInvariant(!this.isIdle, "no work is admitted under an idle record");
     const [applied, release] = [applier.getLastAccepted(0, nodeId)!, this.lastRelease];
     const isReleasing = release !== undefined && release.epoch === publisher!.epoch && release.number > applied.number;
     assertInvariant(!isReleasing, "no work is admitted while a release is in flight");
@@ -613,27 +582,23 @@ export class LeaseProtocol implements LeaseSession {
   }
 
   private request(now: number, use: LeaseUse): void {
-    if (this.intent?.use === null) this.offers.recordRequest(now, use);
-    const { waiters, mayHaveUnconfirmed, site } = this.options.lease;
-    const isWithoutWork = this.intent?.use === null && waiters.size === 0 && !mayHaveUnconfirmed &&
-      site.needsLeaseToMigrate;
-    this.idleTicket.recordRequest();
+    if (this.intent?.use === null) this.offers.recordRequest(now);
+    const { waiters, mayHaveUnconfirmed } = this.options.lease;
+    const isWithoutWork = this.intent?.use === null && waiters.size === 0 && !mayHaveUnconfirmed;
     this.intent = { ...this.send({ kind: "request", use }, isWithoutWork), use, isWithoutWork };
   }
 
   /** Requests or releases the lease as the local work requires. Returns the time until the next call is due. */
   private updateTicket(now: number, intent: Intent): number {
     const { running, isStopping, site } = this.options.lease;
-    const phase = this.findOpenTurn(intent)?.getPhase(now, this.fence.settledTicket) ?? "pending";
-    const isWantedAtHome = this.offers.wantsLease && phase === "pending" && this.isIdle &&
-      !this.idleTicket.hasUnleasedRows;
+    const isMigrating = site.listMigrations().some(({ needsLease }) => needsLease);
     const decision = decideTicket({
       use: intent.use,
-      phase,
-      running: [...Array.from(running, ({ use }) => use), ...site.needsLeaseToMigrate ? ["command" as const] : []],
+      phase: this.findOpenTurn(intent)?.getPhase(now, this.fence.settledTicket) ?? "pending",
+      running: [...Array.from(running, ({ use }) => use), ...isMigrating ? ["command" as const] : []],
       waiting: this.obstacles.isBlocked || (!site.isAuxiliary && this.hasMigration)
         ? []
-        : [...this.offers.listClaimants().map(({ use }) => use), ...isWantedAtHome ? ["request" as const] : []],
+        : this.offers.listClaimants().map(({ use }) => use),
       areWritesSent: this.confirmations.areLeasedWritesSent,
       isStopping,
     }, this.computePolicy(now));
@@ -647,18 +612,12 @@ export class LeaseProtocol implements LeaseSession {
   private computePolicy(now: number): TicketPolicy {
     const { site, ownWorkAt, waiters } = this.options.lease;
     if (this.intent?.isWithoutWork) return { lingerMs: 0, needsRequest: waiters.size > 0 };
-    if (this.idleTicket.hasUnleasedRows) return { lingerMs: 0, needsRequest: false };
     if (site.isAuxiliary) return computeAuxiliaryPolicy(site);
-    if (this.idleTicket.mayBeCutOff && this.offers.listClaimants().length > 0) {
-      return { lingerMs: 0, needsRequest: true };
-    }
     return computeMainPolicy({
       isRepeated: this.turn?.isRepeated ?? false,
       isOffering: this.offers.isOffering,
       idleMs: now - (this.turn?.lastBusyAt ?? now),
       ownIdleMs: now - ownWorkAt,
-      stayMs: this.offers.home.getStayMs(now),
-      hasIdleRecord: this.isIdle,
     });
   }
 
@@ -675,11 +634,16 @@ export class LeaseProtocol implements LeaseSession {
     return Infinity;
   }
 
-  /** Returns the time until the next call is due. Throws if the database is locked. */
-  private stepIdleTicket(now: number): number {
-    const { turn, offers, idleTicket, options: { lease: { site } } } = this;
-    const keptTurn = this.intent?.use == null ? undefined : turn;
-    const isNeeded = keptTurn === undefined ? offers.wantsLease : site.isKeptIdle || offers.home.getStayMs(now) > 0;
-    return Math.min(idleTicket.settleIfOffline(now, turn), isNeeded ? idleTicket.record(now, keptTurn) : Infinity);
+  /**
+   * Records that an idle holder which cannot release the lease has no unconfirmed writes. Otherwise a restart during the
+   * outage would rewind everything that the application has since written without the lease.
+   */
+  private recordIdleTicket(now: number): number {
+    const { turn, options: { lease, link } } = this;
+    if (turn === undefined || lease.mayHaveUnconfirmed || turn.ticket <= this.fence.settledTicket) return Infinity;
+    if (link.isConnected) return Infinity;
+    const remainingMs = turn.lastBusyAt + LINGER_MS - now;
+    if (remainingMs <= 0) this.fence.settle(turn.ticket);
+    return remainingMs > 0 ? remainingMs : Infinity;
   }
 }

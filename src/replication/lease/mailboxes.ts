@@ -23,8 +23,6 @@ export interface Announcement {
   readonly address?: string | undefined;
   /** The names of the workers that keep the lease there. */
   readonly workers: readonly string[];
-  /** The holder's broker, while the holder keeps the lease without work. Since version 0.14. */
-  readonly idleAt?: string | undefined;
 }
 
 interface Entry {
@@ -37,8 +35,6 @@ interface Entry {
 export class Mailboxes implements Forwarding {
   /** The ticket with which another node holds the lease, while this node could take it too. */
   private followedTicket: number | undefined;
-  /** The same, even while this node could not. */
-  private holderTicket: number | undefined;
   private readonly entries = new Set<Entry>();
   private messenger: Messenger | undefined;
   private forwardedCount = 0;
@@ -53,21 +49,7 @@ export class Mailboxes implements Forwarding {
 
   get offer(): Offer | undefined {
     const latest = this.findAnnouncement(OFFER_LIFETIME_MS);
-    if (latest?.address === undefined || this.isHolderIdleHere) return undefined;
-    return { ticket: latest.ticket, address: latest.address };
-  }
-
-  /** An idle holder on this node's broker may be cut off together with it, so it must not start this node's request. */
-  get isHolderIdleHere(): boolean {
-    const idleAt = this.findAnnouncement(OFFER_LIFETIME_MS)?.idleAt;
-    return idleAt !== undefined && idleAt === this.messenger?.server;
-  }
-
-  /** The time at which an idle holder counts as missing, unless it announces itself again. */
-  get idleHolderDeadline(): number {
-    const { latest } = this;
-    const isIdle = latest?.idleAt !== undefined && latest.ticket === this.holderTicket;
-    return isIdle ? latest.receivedAt + OFFER_LIFETIME_MS : Infinity;
+    return latest?.address === undefined ? undefined : { ticket: latest.ticket, address: latest.address };
   }
 
   /** Returns the number of requests that this node has forwarded since the previous call. */
@@ -103,9 +85,8 @@ export class Mailboxes implements Forwarding {
       if (announcement === undefined) return log.debug("ignoring a malformed announcement of the lease's holder");
       // A node that does not know of its revocation yet must not hide its successor.
       if (announcement.ticket < (this.followedTicket ?? 0)) return;
-      const hasBecomeIdle = announcement.idleAt !== undefined && this.latest?.idleAt === undefined;
       this.latest = { ...announcement, receivedAt: this.clock.now() };
-      this.wake(hasBecomeIdle ? "holder" : "waiters");
+      this.wake("waiters");
     });
   }
 
@@ -142,17 +123,15 @@ export class Mailboxes implements Forwarding {
     };
   }
 
-  /** @param ticket the holder's, unless this node is the holder */
-  followHolder(ticket: number | undefined, allowsForwarding: boolean): void {
-    this.holderTicket = ticket;
-    this.followedTicket = allowsForwarding ? ticket : undefined;
+  followHolder(ticket: number | undefined): void {
+    this.followedTicket = ticket;
   }
 
   private subscribe(entry: Entry): void {
     const { address, recipient } = entry;
     entry.unsubscribe = this.messenger?.subscribe(`${address}.*`, (data, subject) => {
       if (data !== undefined) return recipient.onMessage(data);
-      this.latest &&= { ...this.latest, address: undefined, workers: [] };
+      this.latest = undefined;
       recipient.onUndelivered(Number(subject.slice(address.length + 1)));
     });
   }
@@ -165,9 +144,9 @@ export class Mailboxes implements Forwarding {
 }
 
 function parseAnnouncement(data: Uint8Array): Announcement | undefined {
-  const { ticket, address, workers, idleAt = null } = decodeJsonFields(data);
+  const { ticket, address, workers } = decodeJsonFields(data);
   const isValid = typeof ticket === "number" && Number.isSafeInteger(ticket) &&
-    (address === undefined || isAddress(address)) && (idleAt === null || typeof idleAt === "string") &&
+    (address === undefined || isAddress(address)) &&
     Array.isArray(workers) && workers.every((name) => typeof name === "string");
-  return isValid ? { ticket, address, workers, idleAt: idleAt ?? undefined } : undefined;
+  return isValid ? { ticket, address, workers } : undefined;
 }

@@ -2,20 +2,16 @@
  * Decides when work follows the lease instead of moving it: when the holder offers to run other nodes' requests, and
  * where workers run. Safety depends on none of this. See docs/internals/proxy.md.
  */
-import { may } from "../../core/roles.ts";
-import { LeaseUnavailableError, type LeaseUse, OutcomeUnknownError } from "../../core/write_lease_interface.ts";
+import type { Runtime } from "../../core/runtime_interface.ts";
+import { LeaseUnavailableError, OutcomeUnknownError } from "../../core/write_lease_interface.ts";
 import type { OpenTicket } from "../../wire/lease_records.ts";
 import type { Components } from "./components.ts";
-import { Home, type HomeOptions } from "./home.ts";
 import type { Announcement } from "./mailboxes.ts";
 import { FAULT_CHECK_MS, type WriteFault } from "./write_faults.ts";
 import type { Waiter } from "./write_lease.ts";
 
 const ANNOUNCE_INTERVAL_MS = 300;
-/**
- * If the holder's round trip to the stream is longer, another node completes a short write sooner by taking a turn. That
- * is never so on the lease's home, whose round trip is part of every other node's.
- */
+/** If the holder's round trip to the stream is longer, another node completes a short write sooner by taking a turn. */
 const MAX_NEAR_ROUND_TRIP_MS = 50;
 /** Bounds the estimate of the round trip, which is too high while all its samples include other waits. */
 const MAX_ROUND_TRIP_MS = 1_000;
@@ -30,10 +26,11 @@ const LOCKED_WORKERS_MS = 20_000;
 /** Moving an exclusive application interrupts its reads too, so it outlasts a storage fault of this length. */
 const EXCLUSIVE_FAULT_MS = 5_000;
 const MISSING_WORKER_MS = 30_000;
-/** How often the home checks whether the holder has withdrawn its offer. */
-const RECALL_CHECK_MS = 50;
 
-export type OfferOptions = HomeOptions & Pick<Components, "lease" | "link">;
+export interface OfferOptions extends Pick<Components, "lease" | "link"> {
+  readonly runtime: Pick<Runtime, "log">;
+  readonly engine: { readonly nodeId: string };
+}
 
 export interface LeaseView {
   readonly queue: readonly OpenTicket[];
@@ -43,8 +40,6 @@ export interface LeaseView {
   /** True if this node has sent a record that closes its ticket, or should. */
   readonly isReleasing: boolean;
   readonly fault: WriteFault | undefined;
-  /** True if the database has an idle record. */
-  readonly isIdle: boolean;
 }
 
 export class Offers {
@@ -54,9 +49,6 @@ export class Offers {
   expectsWithdrawal = false;
   /** Set while this node holds the lease and keeps the work of other nodes waiting. */
   contendedSince: number | undefined;
-  /** True while this node is the lease's home, and should request it without having work. */
-  wantsLease = false;
-  readonly home: Home;
   private fault: { readonly kind: WriteFault; readonly since: number } | undefined;
   private areWorkersOnStandby = false;
   private isExclusiveOnStandby = false;
@@ -70,12 +62,7 @@ export class Offers {
   /** For each worker on standby, the last time at which it ran elsewhere or could have. */
   private readonly coveredAt = new WeakMap<Waiter, number>();
 
-  constructor(private readonly options: OfferOptions) {
-    this.home = new Home(options, () => {
-      this.offeredTicket = 0;
-      this.turnsUntil = options.runtime.clock.now() + TURNS_MS;
-    });
-  }
+  constructor(private readonly options: OfferOptions) {}
 
   /** Subscribes to other nodes' messages once a proxy or a worker needs them. */
   connect(): void {
@@ -93,15 +80,8 @@ export class Offers {
   }
 
   /** Call it when this node requests a ticket. */
-  recordRequest(now: number, use: LeaseUse): void {
+  recordRequest(now: number): void {
     this.requestedAt ??= now;
-    const mayForward = use === "request" && this.listClaimants().every(({ mayForward }) => mayForward);
-    if (!mayForward || this.options.lease.forwarding.isHolderIdleHere) this.home.claim(now);
-  }
-
-  /** A lease that a worker or a command keeps cannot follow the leaders, so all requests count for its holder. */
-  recordAdmission({ mayForward, ticket }: Waiter, heldUse: LeaseUse | null): void {
-    if (mayForward || (ticket !== undefined && heldUse !== "request")) this.home.recordWrites(1);
   }
 
   /** Returns true for a worker or an exclusive application that must neither start nor request the lease now. */
@@ -110,30 +90,7 @@ export class Offers {
   }
 
   /** Returns the time until the next call is due, in milliseconds. */
-  step(now: number, view: LeaseView): number {
-    return Math.min(this.stepForwarding(now, view), this.stepHome(now, view));
-  }
-
-  /** Reports this node's writes, and brings the lease here if this node is its home. */
-  private stepHome(now: number, { queue, isBlocked, fault }: LeaseView): number {
-    const { home, options: { lease: { forwarding, site, isStopping }, link: { broker }, engine } } = this;
-    if (broker === undefined || site.isAuxiliary) return Infinity;
-    home.connect(may(broker.registry.restriction, "take the write lease") ? broker.messenger : undefined);
-    const isMovable = queue.every(({ use }) => use === "request");
-    const forwarded = forwarding.takeForwardedCount();
-    if (isMovable) home.recordWrites(forwarded);
-    const canAccept = forwarding.acceptingAddress !== undefined && !isBlocked && fault === undefined && !isStopping;
-    const isWanted = canAccept && isMovable && home.wantsLease(now);
-    const isElsewhere = queue.length > 0 && queue[0]!.origin !== engine.nodeId;
-    if (isWanted && isElsewhere) home.recallLease();
-    // A holder that still offers is running a slow request, which a waiting ticket could get revoked.
-    this.wantsLease = isWanted && forwarding.offer === undefined;
-    const untilCheckMs = isWanted && isElsewhere ? RECALL_CHECK_MS : Infinity;
-    return Math.min(home.reportWrites(now, broker.streams[0]!.name, canAccept), untilCheckMs);
-  }
-
-  private stepForwarding(now: number, view: LeaseView): number {
-    const { queue, isBlocked, allowsForwarding, isReleasing, fault } = view;
+  step(now: number, { queue, isBlocked, allowsForwarding, isReleasing, fault }: LeaseView): number {
     const { lease, lease: { forwarding }, engine } = this.options;
     const [holder] = queue;
     const isLocal = holder?.origin === engine.nodeId;
@@ -150,7 +107,7 @@ export class Offers {
     }
     if (ownTicket !== this.ownTicket) this.contendedSince = undefined;
     this.ownTicket = ownTicket;
-    forwarding.followHolder(isLocal ? undefined : holder?.ticket, allowsForwarding);
+    forwarding.followHolder(isLocal || !allowsForwarding ? undefined : holder?.ticket);
     const isOffered = forwarding.offer !== undefined && holder?.use !== "exclusive";
     for (const waiter of lease.waiters) {
       const { ticket, mayForward } = waiter;
@@ -160,7 +117,7 @@ export class Offers {
     if (isLocal) {
       const delayMs = holder.use === "exclusive"
         ? this.stepAsExclusive(now, holder.ticket, queue.length > 1, heldTicket !== undefined)
-        : this.stepAsHolder(now, holder.ticket, queue.slice(1), heldTicket !== undefined, view.isIdle);
+        : this.stepAsHolder(now, holder.ticket, queue.slice(1), heldTicket !== undefined);
       return fault === undefined ? delayMs : Math.min(delayMs, FAULT_CHECK_MS);
     }
     this.isOffering = this.expectsWithdrawal = false;
@@ -195,13 +152,7 @@ export class Offers {
     });
   }
 
-  private stepAsHolder(
-    now: number,
-    ticket: number,
-    waiting: readonly OpenTicket[],
-    canAdmit: boolean,
-    isIdle: boolean,
-  ): number {
+  private stepAsHolder(now: number, ticket: number, waiting: readonly OpenTicket[], canAdmit: boolean): number {
     const { forwarding, running, roundTripMs } = this.options.lease;
     const tripMs = Math.min(roundTripMs, MAX_ROUND_TRIP_MS);
     const [next] = waiting;
@@ -229,8 +180,7 @@ export class Offers {
       // "request" would blame the other node for not forwarding.
       if (this.areWorkersOnStandby) worker?.onWanted(this.fault === undefined ? next!.use : "command");
     }
-    const idleAt = isIdle && this.home.isHere(now) ? this.options.link.broker?.messenger?.server : undefined;
-    const announcement = { ticket, address: this.isOffering ? address : undefined, workers, idleAt };
+    const announcement = { ticket, address: this.isOffering ? address : undefined, workers };
     const untilTurnMs = this.expectsWithdrawal ? WITHDRAWAL_MS.turn - overdueMs : Infinity;
     return Math.min(this.isOffering ? untilTurnMs : untilOfferMs, this.announce(now, announcement, waiting.at(-1)));
   }
@@ -247,8 +197,7 @@ export class Offers {
    * @param newest the last ticket in the queue, whose node may have missed the previous announcement
    */
   private announce(now: number, announcement: Announcement, newest?: OpenTicket): number {
-    const { address, workers, idleAt } = announcement;
-    const isEmpty = address === undefined && workers.length === 0 && idleAt === undefined;
+    const isEmpty = announcement.address === undefined && announcement.workers.length === 0;
     if (isEmpty && this.announced.isEmpty) return Infinity;
     const text = JSON.stringify([announcement, newest?.ticket]);
     if (text !== this.announced.text || now >= this.announced.at + ANNOUNCE_INTERVAL_MS) {
@@ -261,7 +210,7 @@ export class Offers {
   /** Where turns are faster or unavoidable, the offer waits until some work runs long enough to delay other nodes. */
   private computeOfferDelayMs(now: number, ticket: number, tripMs: number): number {
     const { running, waiters } = this.options.lease;
-    const isNear = tripMs <= MAX_NEAR_ROUND_TRIP_MS || this.home.isHere(now);
+    const isNear = tripMs <= MAX_NEAR_ROUND_TRIP_MS;
     if (this.offeredTicket === ticket ? isNear || running.size > 0 : isNear && now >= this.turnsUntil) return 0;
     const slowMs = Math.max(2 * tripMs, now < this.turnsUntil ? SLOW_TURN_MS : 0);
     const [oldest] = running;

@@ -8,7 +8,6 @@
 import type { Delivery } from "../../wire/acceptance.ts";
 import type { LeaseRecord, OpenTicket } from "../../wire/lease_records.ts";
 import type { LeaseMigrations } from "./context.ts";
-import { JobForecast } from "./job_forecast.ts";
 import type { LeasedBatches } from "./leased_batches.ts";
 import type { Obstacle } from "./obstacle.ts";
 import type { ReadConflicts } from "./read_conflicts.ts";
@@ -31,10 +30,6 @@ export interface LinkedSession {
   readonly migrations: LeaseMigrations;
   readonly batches: LeasedBatches;
   readonly readConflicts: ReadConflicts;
-  /** True while the database records that no leased work has run since the last confirmation. */
-  readonly isIdle: boolean;
-  /** True if the application has a write transaction open. */
-  readonly isLocked: boolean;
   findLocalObstacle(now: number): Obstacle | undefined;
   findLocalFault(now: number): WriteFault | undefined;
   wake(): void;
@@ -95,7 +90,6 @@ export class SiteLink implements GuardedSite {
   files: LinkedFiles | undefined;
   private main: SiteLink | undefined;
   private guard: ReadGuard | undefined;
-  private readonly forecast = new JobForecast();
   private readonly auxiliaries = new Map<SiteLink, string>();
   private turn: MainTurn | undefined;
   /** The holder's ticket in the received view. */
@@ -122,11 +116,6 @@ export class SiteLink implements GuardedSite {
 
   get readGuard(): ReadGuard | undefined {
     return (this.main ?? this).guard;
-  }
-
-  /** One forecast serves all databases of the site, because they rewind together. */
-  get jobs(): JobForecast {
-    return (this.main ?? this).forecast;
   }
 
   readCommitCounter(): number {
@@ -203,10 +192,6 @@ export class SiteLink implements GuardedSite {
     return [this, ...this.auxiliaries.keys()].map(({ lease }) => lease.session.migrations);
   }
 
-  get needsLeaseToMigrate(): boolean {
-    return this.listMigrations().some(({ needsLease }) => needsLease);
-  }
-
   private listAll(): SiteLink[] {
     const main = this.main ?? this;
     return [main, ...main.auxiliaries.keys()];
@@ -236,11 +221,6 @@ export class SiteLink implements GuardedSite {
   /** True while an auxiliary keeps its lease without work. */
   get isKept(): boolean {
     return this.main?.turn?.isReleased === false;
-  }
-
-  /** True while an auxiliary keeps its lease because its idle main database does. */
-  get isKeptIdle(): boolean {
-    return this.isKept && this.main!.lease.session.isIdle;
   }
 
   /** True if an auxiliary revokes another node's ticket at once, because the main lease has already waited for that node. */
@@ -309,11 +289,6 @@ export class SiteLink implements GuardedSite {
       this.findAuxiliaryFiles()?.findFault();
   }
 
-  /** True if the application is writing to any database of the site. Only Marmot writes to that of the files. */
-  get isLocked(): boolean {
-    return this.listAll().some(({ files, lease }) => files === undefined && lease.session.isLocked);
-  }
-
   /** Call it when an obstacle or a fault of the files has begun or ended. */
   wakeMain(): void {
     this.main?.lease.session.wake();
@@ -328,7 +303,7 @@ export class SiteLink implements GuardedSite {
     return this.auxiliaries.keys().find(({ files }) => files !== undefined)?.files;
   }
 
-  wakeAuxiliaries(): void {
+  private wakeAuxiliaries(): void {
     for (const auxiliary of this.auxiliaries.keys()) auxiliary.lease.session.wake();
   }
 }

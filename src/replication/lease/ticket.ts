@@ -4,9 +4,6 @@ import { LEASE_USES, type LeaseUse } from "../../core/write_lease_interface.ts";
 /** An idle holder keeps the lease for this long, which saves its next write a round trip and costs another node one. */
 export const LINGER_MS = 1_000;
 
-/** The lease's home gets this long in addition to write its idle record, without which it may not stay. */
-const IDLE_RECORD_MS = 250;
-
 /** What depends on whether the database is a site's main one or an auxiliary. */
 export interface TicketPolicy {
   /** For how much longer an idle holder keeps a lease for which no other node waits. */
@@ -60,17 +57,10 @@ export interface MainActivity {
   readonly idleMs: number;
   /** The time since work that was not forwarded from another node has ended. */
   readonly ownIdleMs: number;
-  /** For how much longer this node should keep the lease because it is its home. */
-  readonly stayMs: number;
-  readonly hasIdleRecord: boolean;
 }
 
 /** A main database keeps the lease while the next write will probably run on this node. */
-export function computeMainPolicy(activity: MainActivity): TicketPolicy {
-  const { isRepeated, isOffering, idleMs, ownIdleMs, stayMs, hasIdleRecord } = activity;
-  if (isOffering && stayMs > 0) {
-    return { lingerMs: hasIdleRecord ? stayMs : LINGER_MS + IDLE_RECORD_MS - idleMs, needsRequest: false };
-  }
+export function computeMainPolicy({ isRepeated, isOffering, idleMs, ownIdleMs }: MainActivity): TicketPolicy {
   if (!isOffering) return { lingerMs: isRepeated ? LINGER_MS - idleMs : 0, needsRequest: false };
   // Forwarded requests keep the lease only a little longer, so that it moves to the node whose clients write.
   return { lingerMs: Math.min(LINGER_MS - idleMs, 2 * LINGER_MS - ownIdleMs), needsRequest: false };

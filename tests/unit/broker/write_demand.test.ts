@@ -3,7 +3,7 @@ import assert from "node:assert/strict";
 import { test } from "node:test";
 import { parseRoundTrips, RegionDetector } from "../../../src/broker/server/distances.ts";
 import { WriteDemand } from "../../../src/broker/server/write_demand.ts";
-import { decodeClaim, decodeHomeNotice, decodeWriteReport } from "../../../src/wire/lease_home.ts";
+import { decodeWriteReport } from "../../../src/wire/write_report.ts";
 
 /** Each broker is named by a letter. Those of one word are in one region. */
 function layOut(...regions: string[]) {
@@ -15,14 +15,11 @@ function layOut(...regions: string[]) {
 }
 
 /** Returns the moves within ten minutes, as "SECOND:BROKER". `listWriters` names the broker of each write in a second. */
-function listMoves(regions: string[], listWriters: (second: number) => string, unable = "") {
+function listMoves(regions: string[], listWriters: (second: number) => string) {
   const [demand, distances, moves] = [new WriteDemand(), layOut(...regions), [] as string[]];
   for (let second = 0, leader = "a"; second < 600; second++) {
     for (const [server, writes] of Map.groupBy(listWriters(second), (server) => server)) {
-      demand.record(
-        { stream: "changes-1", server, canHold: !unable.includes(server), count: writes.length },
-        second * 1e3,
-      );
+      demand.record({ server, count: writes.length }, second * 1e3);
     }
     const next = second % 3 === 0 ? demand.chooseLeader(leader, distances, second * 1e3) : undefined;
     if (next !== undefined) moves.push(`${second}:${leader = next}`);
@@ -49,11 +46,10 @@ test("the leaders leave a distant broker for a near pair, and never move the oth
   assert.equal(listMoves(["a", "bc"], () => "aaaab"), "24:b");
 });
 
-test("a broker whose node cannot run requests, or whose distances are unknown, does not become the leader", () => {
-  assert.equal(listMoves(["a", "b", "c"], () => "bbbb", "b"), "");
+test("a broker whose distances are unknown does not become the leader", () => {
   const [demand, distances] = [new WriteDemand(), layOut("a", "b", "c")];
   for (const now of [0, 12_000, 24_000]) {
-    demand.record({ stream: "changes-1", server: "b", canHold: true, count: 50 }, now);
+    demand.record({ server: "b", count: 50 }, now);
   }
   assert.equal(demand.chooseLeader("a", distances, 24_000), "b");
   distances.get("b")!.delete("c");
@@ -77,17 +73,10 @@ test("only consecutive slow measurements show another region", () => {
   assert.deepEqual(verdicts, [0, 0, 0, 0, 0, 0, 0, 1, 0]);
 });
 
-test("reads the broadcasts of version 0.14, and ignores malformed ones", () => {
+test("reads the write reports of version 0.14, and ignores malformed ones", () => {
   const encode = (text: string) => new TextEncoder().encode(text);
-  const report = '{"stream":"marmot-changes-1","server":"b","canHold":true,"count":3}';
-  assert.deepEqual(decodeWriteReport(encode(report)), {
-    stream: "marmot-changes-1",
-    server: "b",
-    canHold: true,
-    count: 3,
-  });
-  assert.deepEqual(decodeHomeNotice(encode('{"server":"a","mayStay":true,"later":1}')), { server: "a", mayStay: true });
-  assert.deepEqual(decodeClaim(encode('{"node":"0f"}')), { node: "0f" });
+  const report = '{"server":"b","count":3,"later":true}';
+  assert.deepEqual(decodeWriteReport(encode(report)), { server: "b", count: 3 });
   for (const text of ["", "null", "{", report.replace("3", "-3"), report.replace("3", "1e999")]) {
     assert.equal(decodeWriteReport(encode(text)), undefined, text);
   }

@@ -17,19 +17,13 @@ function createHolder(roundTripMs: number, work: AcquireOptions, isExposed = fal
   lease.forwarding.connect({ isExposed, publish: () => true, subscribe: () => () => {} }, log);
   void lease.acquire(work);
   for (const waiter of lease.waiters) lease.admit(waiter, 0);
-  const offers = new Offers({
-    lease,
-    runtime: { log, clock: systemClock },
-    wake() {},
-    link: {} as LeaseLink,
-    engine: { nodeId: "a" },
-  });
+  const offers = new Offers({ lease, runtime: { log }, link: {} as LeaseLink, engine: { nodeId: "a" } });
   const step = (now: number, waiting?: LeaseUse, isBlocked = false, fault?: WriteFault) => {
     const queue = [
       { origin: "a", ticket: 1, use: work.use },
       ...waiting ? [{ origin: "b", ticket: 2, use: waiting }] : [],
     ];
-    offers.step(now, { queue, isBlocked, allowsForwarding: !isBlocked, isReleasing: false, fault, isIdle: false });
+    offers.step(now, { queue, isBlocked, allowsForwarding: !isBlocked, isReleasing: false, fault });
     return offers;
   };
   return { step, log, lease };

@@ -21,15 +21,7 @@ const NOTHING = { kind: "wait", delayMs: Infinity };
 const RELEASE = { kind: "release" };
 
 function decide(state: Partial<TicketState>, activity: Partial<MainActivity> = {}) {
-  const policy = computeMainPolicy({
-    isRepeated: true,
-    isOffering: false,
-    idleMs: 0,
-    ownIdleMs: 0,
-    stayMs: 0,
-    hasIdleRecord: false,
-    ...activity,
-  });
+  const policy = computeMainPolicy({ isRepeated: true, isOffering: false, idleMs: 0, ownIdleMs: 0, ...activity });
   return decideTicket({ ...IDLE_HOLDER, ...state }, policy);
 }
 
@@ -68,14 +60,6 @@ test("forwarded requests keep the lease for two seconds after the holder's own",
   const offering = { isRepeated: false, isOffering: true };
   assert.deepEqual(decide({}, { ...offering, ownIdleMs: 1_700 }), { kind: "wait", delayMs: 300 });
   assert.deepEqual(decide({}, { ...offering, ownIdleMs: 2_000 }), RELEASE);
-});
-
-test("the lease's home stays for longer only with an idle record, and only while it offers", () => {
-  const home = { isOffering: true, stayMs: 20_000, idleMs: 1_250, ownIdleMs: 60_000 };
-  assert.deepEqual(decide({}, { ...home, hasIdleRecord: true }), { kind: "wait", delayMs: 20_000 });
-  assert.deepEqual(decide({}, home), RELEASE);
-  assert.deepEqual(decide({}, { ...home, hasIdleRecord: true, isOffering: false }), RELEASE);
-  assert.deepEqual(decide({ phase: "contended" }, { ...home, hasIdleRecord: true }), RELEASE);
 });
 
 test("an auxiliary follows the main lease, and requests its own again in a new turn", () => {
