@@ -181,8 +181,8 @@ export function renumberLostRows(context: JobContext, job: LostRowsJob): MovedRo
       // The cluster may have migrated since another node's record.
       const other = others.get(name);
       if (other === undefined) return false;
-      const inserted = readPendingIds(db, table, `op = ${OP_INSERT}`);
       const recorded = reused.filter(([one]) => one === name).map(([, rowId]) => BigInt(rowId));
+      const inserted = recorded.length > 0 ? readPendingIds(db, table, `op = ${OP_INSERT}`) : new Set<bigint>();
       const ids = [...generated.get(name) ?? [], ...recorded.filter((rowId) => !inserted.has(rowId))];
       const source = { db: snapshot, encoding, tableSql: id(other.name), columns: other.columns, chosenId: 0n };
       const [rivals, isSameRecord] = [readRivals(source, table, ids), createRecordTest(table, moves)];
