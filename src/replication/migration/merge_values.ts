@@ -62,7 +62,9 @@ export class ValueMerge {
     const differing = this.columns.filter((column) => !isIdenticalValue(pair.values[column]!, pair.cluster[column]!));
     return new Map(differing.map((column) => {
       const outcome = this.decideValue(pair, column);
-      return [column, outcome === "stands" && isDoubtfulCorrection(pair.entries, column) ? "wins" : outcome];
+      if (outcome !== "stands" || !isDoubtfulCorrection(pair.entries, column)) return [column, outcome];
+      // The correction after an earlier image also repeats what this node's application has written into a blob.
+      return [column, pair.values[column] instanceof Uint8Array ? "wins" : "loses"];
     }));
   }
 
@@ -77,7 +79,10 @@ export class ValueMerge {
       // A key change brings along the values of another row, although its entry does not change them.
       if (entries.some(({ classification }) => classification?.kind === "new row")) return "loses";
       // Older triggers do not show whether such an entry has filled a column that is now back at its default.
-      const mayBeCleared = repetition !== undefined && entries.some((entry) => mayWriteUnlogged(shape, entry, column));
+      const mayBeCleared = repetition !== undefined &&
+        entries.some((entry) =>
+          mayWriteUnlogged(shape, entry, column) || (hasMark(entry, "clearing") && repetition.added.includes(column))
+        );
       return uncaptured?.includes(column) || mayBeCleared ? "loses" : "superseded";
     }
     if (repetition === undefined) {
@@ -130,7 +135,7 @@ export class ValueMerge {
 
 /**
  * Returns true if a column's last change only repeats another node's value, after a whole row that is still pending.
- * The image may then have the former value because an earlier whole row has landed, or because it was written again.
+ * If the image has the former value, it was probably written again, but an earlier whole row may have restored it too.
  */
 function isDoubtfulCorrection(entries: readonly ClassifiedEntry[], column: number): boolean {
   const last = entries.findLast((entry) => listWritten(entry).includes(column));

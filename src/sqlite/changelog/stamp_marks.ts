@@ -9,6 +9,8 @@ const MARKS = {
   payment: 0x9e3779bn,
   /** The entry repeats other nodes' values, which an earlier entry overwrites. */
   merge: 0x7f4a7c1n,
+  /** The entry changes nothing. It replaces one of older triggers, which may have cleared an added column. */
+  clearing: 0x5bd1e99n,
 };
 
 type StampMark = keyof typeof MARKS;
