@@ -7,7 +7,7 @@ import { getOrCreate } from "../../core/maps.ts";
 import { findBoundColumns } from "../../sqlite/catalog/merge_rules.ts";
 import type { Table } from "../../sqlite/catalog/introspect.ts";
 import { isAllZeros } from "../../sqlite/changelog/blob_zeros.ts";
-import { hasMark } from "../../sqlite/changelog/stamp_marks.ts";
+import { hasCorrectionMark } from "../../sqlite/changelog/stamp_marks.ts";
 import { fold } from "../../sqlite/driver/quote.ts";
 import type { EntryRange } from "../../sqlite/install/migration_entries.ts";
 import { rejectRowErrors } from "../../sqlite/writer/row_rejection.ts";
@@ -85,7 +85,7 @@ export class MergedUpdates {
       !unsetColumns?.includes(column);
     const isAssigned = (column: number) =>
       change.patch?.[mapping.carried.valueIndexes[mapping.carried.columns.indexOf(column)]!] === ASSIGN;
-    const mayBeOutdated = change.patch === undefined || hasMark(change, "merge");
+    const mayBeOutdated = change.patch === undefined || hasCorrectionMark(change);
     const converted = this.tx.conversions?.get(fold(local.table.name));
     const losers = new Map<number, SqlValue>();
     for (const group of getOrCreate(boundColumns, local.table, () => findBoundColumns(local.table))) {

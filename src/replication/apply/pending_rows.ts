@@ -1,7 +1,7 @@
 /** Answers questions about one table's pending entries, by row, for the duration of an apply transaction. */
 import type { ClassifiedEntry } from "../../sqlite/changelog/change_log.ts";
 import type { FlushAcks } from "../../sqlite/changelog/pending_index.ts";
-import { hasMark } from "../../sqlite/changelog/stamp_marks.ts";
+import { hasCorrectionMark } from "../../sqlite/changelog/stamp_marks.ts";
 import { OP_MERGED_UPDATE } from "../../sqlite/changelog/update_classifier.ts";
 import { isAutoincrement } from "../../sqlite/metadata/id_partitions.ts";
 import { type Change, isIdenticalValue, type Key, type SqlValue } from "../../wire/change.ts";
@@ -172,7 +172,7 @@ export class PendingRows implements NewerChanges {
         before,
         changed,
         isWhole: wholeRows.includes(seq),
-        isCorrection: hasMark({ stamp }, "merge"),
+        isCorrection: hasCorrectionMark({ stamp }),
       });
     }
     return updates;

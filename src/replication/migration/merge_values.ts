@@ -3,7 +3,7 @@
  * a value that it started from. See docs/internals/migrations.md#pending-writes.
  */
 import type { ClassifiedEntry, LogShape } from "../../sqlite/changelog/change_log.ts";
-import { hasMark } from "../../sqlite/changelog/stamp_marks.ts";
+import { hasCorrectionMark, hasMark } from "../../sqlite/changelog/stamp_marks.ts";
 import { OP_MERGED_UPDATE } from "../../sqlite/changelog/update_classifier.ts";
 import { fold } from "../../sqlite/driver/quote.ts";
 import {
@@ -62,9 +62,12 @@ export class ValueMerge {
     const differing = this.columns.filter((column) => !isIdenticalValue(pair.values[column]!, pair.cluster[column]!));
     return new Map(differing.map((column) => {
       const outcome = this.decideValue(pair, column);
-      if (outcome !== "stands" || !isDoubtfulCorrection(pair.entries, column)) return [column, outcome];
-      // The correction after an earlier image also repeats what this node's application has written into a blob.
-      return [column, pair.values[column] instanceof Uint8Array ? "wins" : "loses"];
+      const correction = outcome === "stands" ? findDoubtfulCorrection(pair.entries, column) : undefined;
+      if (correction === undefined) return [column, outcome];
+      // Any other value may be one that this node's application has written in place.
+      const isRemote = hasMark(correction, "merge") &&
+        isIdenticalValue(correction.values[column]!, pair.values[column]!);
+      return [column, isRemote ? "loses" : "wins"];
     }));
   }
 
@@ -79,10 +82,7 @@ export class ValueMerge {
       // A key change brings along the values of another row, although its entry does not change them.
       if (entries.some(({ classification }) => classification?.kind === "new row")) return "loses";
       // Older triggers do not show whether such an entry has filled a column that is now back at its default.
-      const mayBeCleared = repetition !== undefined &&
-        entries.some((entry) =>
-          mayWriteUnlogged(shape, entry, column) || (hasMark(entry, "clearing") && repetition.added.includes(column))
-        );
+      const mayBeCleared = repetition !== undefined && entries.some((entry) => mayWriteUnlogged(shape, entry, column));
       return uncaptured?.includes(column) || mayBeCleared ? "loses" : "superseded";
     }
     if (repetition === undefined) {
@@ -134,13 +134,15 @@ export class ValueMerge {
 }
 
 /**
- * Returns true if a column's last change only repeats another node's value, after a whole row that is still pending.
- * If the image has the former value, it was probably written again, but an earlier whole row may have restored it too.
+ * Returns a column's last change if it only repeats another node's value, after a whole row that is still pending.
+ * The image may then have the former value because an earlier whole row has landed, or because it was written again.
  */
-function isDoubtfulCorrection(entries: readonly ClassifiedEntry[], column: number): boolean {
+function findDoubtfulCorrection(entries: readonly ClassifiedEntry[], column: number): ClassifiedEntry | undefined {
   const last = entries.findLast((entry) => listWritten(entry).includes(column));
-  return last !== undefined && hasMark(last, "merge") &&
-    entries.some(({ seq, classification }) => seq < last.seq && classification?.kind !== "patch");
+  if (last === undefined || !hasCorrectionMark(last)) return undefined;
+  return entries.some(({ seq, classification }) => seq < last.seq && classification?.kind !== "patch")
+    ? last
+    : undefined;
 }
 
 function isLogged({ backfilledThrough }: LogShape, { seq }: ClassifiedEntry, column: number): boolean {

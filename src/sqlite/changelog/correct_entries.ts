@@ -50,7 +50,7 @@ export function correctEntries(
     if (row && published && merge) {
       writer.add({ op: OP_BEFORE_IMAGE, values: published });
       writer.add({ op: OP_MERGED_UPDATE, values: row });
-      if (areRemote) markEntries(db, table.name, log.highest() - 1, "merge");
+      if (areRemote) markEntries(db, table.name, log.highest() - 1, "patch");
     } else recaptureRows(db, table, [key], encoding);
   }
   new ChangeLogMigrator(db).recaptureDisplacedRows(table, table.uniques, patches);

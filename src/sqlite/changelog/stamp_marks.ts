@@ -9,8 +9,8 @@ const MARKS = {
   payment: 0x9e3779bn,
   /** The entry repeats other nodes' values, which an earlier entry overwrites. */
   merge: 0x7f4a7c1n,
-  /** The entry changes nothing. It replaces one of older triggers, which may have cleared an added column. */
-  clearing: 0x5bd1e99n,
+  /** The same after an image's patch. Such an entry also has what the application has written in place. */
+  patch: 0x5bd1e99n,
 };
 
 type StampMark = keyof typeof MARKS;
@@ -21,6 +21,10 @@ export function addMark(stamp: bigint, mark: StampMark): bigint {
 
 export function hasMark({ stamp }: { readonly stamp: bigint }, mark: StampMark): boolean {
   return stamp === addMark(stamp, mark);
+}
+
+export function hasCorrectionMark(entry: { readonly stamp: bigint }): boolean {
+  return hasMark(entry, "merge") || hasMark(entry, "patch");
 }
 
 export function hasMarkSql(mark: StampMark): string {

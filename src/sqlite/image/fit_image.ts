@@ -11,7 +11,6 @@ import { serializeKey } from "../../wire/row_key.ts";
 import { PREFIX, type Table } from "../catalog/introspect.ts";
 import { listStoredColumns } from "../catalog/keyless_tables.ts";
 import { buildFillValues } from "../catalog/unique_probe.ts";
-import { hasMarkSql, markEntries } from "../changelog/stamp_marks.ts";
 import { logName, valueColumn } from "../changelog/triggers.ts";
 import { OP_BEFORE_IMAGE } from "../changelog/update_classifier.ts";
 import { findRowidAlias, type TableOrigin } from "../ddl/migration_planner.ts";
@@ -271,12 +270,6 @@ export class FittedTable {
     });
     db.exec(`CREATE TABLE ${this.nameScratch("entries")} AS SELECT ${["e.*", ...values]} FROM ${log} AS b, ${log} AS e
       WHERE b.op = ${OP_BEFORE_IMAGE} AND e.seq = b.seq + 1 AND 1 IN (${this.added.map(differs)})`);
-    const isDefault = (column: string) => `NOT ${isLogged(column)} AND NOT ${differs(column)}`;
-    const mayClear = `e.${hasMarkSql("clearing")} OR (NOT ${writesAnother} AND 1 IN (${this.added.map(isDefault)}))`;
-    db.exec(`CREATE TABLE ${this.nameScratch("cleared")} AS
-      SELECT ${key.map((one) => `e.${logged(one)}`)}, e.op FROM ${log} AS b, ${log} AS e
-      WHERE b.op = ${OP_BEFORE_IMAGE} AND e.seq = b.seq + 1 AND (${mayClear})
-      GROUP BY ${key.map((one) => `e.${logged(one)}`)}`);
     db.exec(`UPDATE ${log} AS b SET ${this.added.map((column) => `${logged(column)} = e.${logged(column)}`)}
       FROM ${this.nameScratch("entries")} AS e WHERE b.seq = e.seq - 1`);
   }
@@ -294,12 +287,6 @@ export class FittedTable {
       SELECT iif(marmot_is_after, e.op, ${OP_BEFORE_IMAGE}), ${values}
       FROM ${this.nameScratch("entries")} AS e CROSS JOIN main.${id(name)} AS t ON ${isSameRow}
       CROSS JOIN (SELECT 0 AS marmot_is_after UNION SELECT 1) WHERE ${isChange} ORDER BY e.seq, marmot_is_after`);
-    const head = Number(db.prepare(`SELECT ifnull(max(seq), 0) FROM main.${id(logName(name))}`).get()![0]);
-    db.exec(`INSERT INTO main.${id(logName(name))}(op, ${columns.map(logged)})
-      SELECT iif(marmot_is_after, e.op, ${OP_BEFORE_IMAGE}), ${columns.map((column) => `t.${id(column)}`)}
-      FROM ${this.nameScratch("cleared")} AS e CROSS JOIN main.${id(name)} AS t ON ${isSameRow}
-      CROSS JOIN (SELECT 0 AS marmot_is_after UNION SELECT 1) ORDER BY e.rowid, marmot_is_after`);
-    markEntries(db, name, head, "clearing");
   }
 
   /** Returns the cluster's rows that violate the constraints of the resulting table. */

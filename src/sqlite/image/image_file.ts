@@ -5,7 +5,6 @@ import { unlessFailing } from "../../core/errors.ts";
 import { PRIVATE_FILE_MODE } from "../../runtime/files.ts";
 import { PREFIX, type Table } from "../catalog/introspect.ts";
 import { RejectedInputError } from "../catalog/statement_check.ts";
-import { hasMarkSql } from "../changelog/stamp_marks.ts";
 import { IS_ENTRY, logName, valueColumn } from "../changelog/triggers.ts";
 import type { SchemaState } from "../ddl/three_way_merge.ts";
 import { transaction } from "../driver/connection.ts";
@@ -107,8 +106,7 @@ export function readImageContents<T extends ImageContents>(db: Database): T {
 
 /** Returns a query for the keys of a table's pending entries. */
 export function selectLoggedKeysSql({ name, key }: Pick<Table, "name" | "key">): string {
-  const isWrite = `${IS_ENTRY} AND NOT ${hasMarkSql("clearing")}`;
-  return `SELECT ${key.map(valueColumn).map(id).join()} FROM main.${id(logName(name))} WHERE ${isWrite}`;
+  return `SELECT ${key.map(valueColumn).map(id).join()} FROM main.${id(logName(name))} WHERE ${IS_ENTRY}`;
 }
 
 /** Returns SQL that is true if the key of the row aliased `t` is among the results of `select`. */

@@ -41,7 +41,8 @@ export class Entries {
 
   /** Declares that one of Marmot's own statements is about to log a row with this stamp, which it may then mark. */
   expect(stamp: string): void {
-    this.expected.add(stamp).add(String(addMark(BigInt(stamp), "merge")));
+    this.expected.add(stamp);
+    for (const mark of ["merge", "patch"] as const) this.expected.add(String(addMark(BigInt(stamp), mark)));
   }
 
   isExpected(stamp: string): boolean {

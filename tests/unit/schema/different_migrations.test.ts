@@ -141,23 +141,6 @@ test("a row that violates a further migration is logged, and updates of an added
   pair.exchange();
 });
 
-for (const releases of [1, 2]) {
-  test(`a node that was ${releases} ahead logs the filled value that its application may have cleared`, async () => {
-    await using pair = await imagePair(SHOP);
-    const { a, b } = pair;
-    const migrations = ["tax", "rank", "code"].slice(-releases - 1).map((column, index) =>
-      `ALTER TABLE item ADD COLUMN ${column}; UPDATE item SET ${column} = -id; PRAGMA user_version = ${index + 2}`
-    );
-    b.app.exec(`${migrations.join(";")}; UPDATE item SET code = NULL WHERE id = 2`);
-    for (const migration of migrations) {
-      a.app.exec(migration);
-      assert.equal(pair.send(a), undefined);
-    }
-    const listed = await listConflicts(b.dbPath, {});
-    assert.deepEqual(listed.map(({ winner, loser }) => [winner.row?.code, loser.row?.code]), [[-2, null]]);
-  });
-}
-
 test("a snapshot keeps an uncaptured insert with a text key, but no row that the cluster has deleted", async () => {
   await using pair = await imagePair(SHOP);
   const { a, b } = pair;
