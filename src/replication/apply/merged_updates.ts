@@ -40,6 +40,8 @@ interface MergedRow {
   readonly updates: readonly PendingUpdate[];
   /** The remote values to write and publish, by column. */
   readonly taken: Map<number, SqlValue>;
+  /** The former values of columns that were added after the entries. Apply writes to those at once. */
+  readonly added: Map<number, SqlValue>;
 }
 
 /** What happens to a remote value that differs from the local one. */
@@ -78,11 +80,11 @@ export class MergedUpdates {
     const row = this.findRow(examined, local, pending, source);
     const stored = row && local.writer.read(key);
     if (row === undefined || stored === undefined) return false;
+    for (const column of unsetColumns ?? []) if (!row.added.has(column)) row.added.set(column, stored[column]!);
     const current = overlay(stored, row.taken);
     const remote = local.writer.mergeRow(current, carried, values) as SqlValue[];
     const differs = (column: number) =>
-      !isIdenticalValue(remote[column]!, current[column]!) && !local.table.keyIndexes.includes(column) &&
-      !unsetColumns?.includes(column);
+      !isIdenticalValue(remote[column]!, current[column]!) && !local.table.keyIndexes.includes(column);
     const isAssigned = (column: number) =>
       change.patch?.[mapping.carried.valueIndexes[mapping.carried.columns.indexOf(column)]!] === ASSIGN;
     const mayBeOutdated = change.patch === undefined || hasCorrectionMark(change);
@@ -113,15 +115,15 @@ export class MergedUpdates {
   /** Writes the taken values. Until now, the tables have had to match the entries that are in the change logs. */
   finish(): void {
     const { tx } = this;
-    for (const { local, local: { table, writer }, key, taken } of this.rows.values()) {
+    for (const { local, local: { table, writer }, key, taken, added } of this.rows.values()) {
       const stored = writer.read(key);
       // A later change has withdrawn the updates.
       if (stored === undefined || (tx.getPendingRows(local)?.classify(key) ?? "none") === "none") continue;
-      const values = overlay(stored, taken);
-      const columns = [...taken.keys()].filter((column) => !isIdenticalValue(values[column]!, stored[column]!));
+      const [former, values] = [overlay(stored, added), overlay(stored, taken)];
+      const columns = [...taken.keys()].filter((column) => !isIdenticalValue(values[column]!, former[column]!));
       if (columns.length === 0) continue;
       rejectRowErrors(table.name, () => writer.updateExisting({ columns, valueIndexes: columns }, values, key));
-      for (const column of columns) tx.updates.addToPatch(local, key, column, stored[column]!, true);
+      for (const column of columns) tx.updates.addToPatch(local, key, column, former[column]!, true);
     }
   }
 
@@ -146,7 +148,7 @@ export class MergedUpdates {
       const updates = pending.readUpdates(key);
       const isConverted = conversions?.has(fold(local.table.name));
       if (updates?.some(({ isWhole, isCorrection }) => isWhole || isCorrection || isConverted)) {
-        this.rows.set(name, { local, key, updates, taken: new Map() });
+        this.rows.set(name, { local, key, updates, taken: new Map(), added: new Map() });
       }
     }
     return this.rows.get(name);

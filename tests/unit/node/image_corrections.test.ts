@@ -47,3 +47,15 @@ test("a blob that an offline node has streamed beside an update of a UNIQUE valu
   await offline.start();
   await cluster.expectRows("SELECT name, size, CAST(data AS TEXT) FROM file", ["new 4 data"]);
 });
+
+test("an offline node's update of a UNIQUE value keeps what was written to a column that a migration has added", async () => {
+  await using cluster = await DiskCluster.create(SCHEMA);
+  const [origin, offline] = [await cluster.add({ merge: "column", schema: "replicated" }), await cluster.add()];
+  await offline.stop();
+  offline.write("UPDATE post SET slug = 'new'");
+  await origin.publish("ALTER TABLE post ADD COLUMN stars INTEGER NOT NULL DEFAULT 0");
+  await origin.publish("UPDATE post SET stars = 4; UPDATE post SET stars = 5");
+  await offline.start();
+  await cluster.expectRows("SELECT slug, stars FROM post", ["new 5"]);
+  await cluster.expectRows("SELECT kind FROM __marmot__conflicts", []);
+});
