@@ -32,9 +32,10 @@ export function correctEntries(
   const finder = new RowFinder(db, table, encoding);
   // The rows that the entries would leave different from the table's. `published` is undefined after a delete.
   const stale = new Map<string, { key: Values; row: Values | undefined; published: Values | undefined }>();
-  const patches: number[] = [];
+  const [patches, wholeRows]: [number[], number[]] = [[], []];
   for (const entry of log.readEntries(0, log.highest()).filter(({ op }) => op < OP_WITHDRAWN)) {
     if (entry.classification?.kind === "patch") patches.push(entry.seq);
+    else if (entry.op !== OP_DELETE) wholeRows.push(entry.seq);
     const key = table.keyIndexes.map((index) => entry.values[index]!);
     const [name, row] = [serializeKey(key, table.collations), finder.read(key)];
     const published = applyEntry(stale.get(name)?.published ?? row ?? entry.values, entry);
@@ -53,7 +54,8 @@ export function correctEntries(
       if (areRemote) markEntries(db, table.name, log.highest() - 1, "patch");
     } else recaptureRows(db, table, [key], encoding);
   }
-  new ChangeLogMigrator(db).recaptureDisplacedRows(table, table.uniques, patches);
+  // After an image, no entry is in flight without the columns that it has added.
+  new ChangeLogMigrator(db).recaptureDisplacedRows(table, table.uniques, patches, areRemote ? wholeRows : []);
   recaptureRows(db, table, displaced, encoding);
 }
 

@@ -245,8 +245,14 @@ export class ChangeLogMigrator {
    * the current constraints, so on other nodes they would delete rows with which they legitimately coexisted here.
    * @param added The new constraints. Those that are not plain are left to `findDisplacedKeys`.
    * @param patches The entries that are known to be published as patches, which displace nothing.
+   * @param wholeRows Entries that are known to be published with all columns, and so restore a displaced row.
    */
-  recaptureDisplacedRows(table: Table, added: readonly UniqueConstraint[], patches: readonly number[] = []): void {
+  recaptureDisplacedRows(
+    table: Table,
+    added: readonly UniqueConstraint[],
+    patches: readonly number[] = [],
+    wholeRows: readonly number[] = [],
+  ): void {
     // Without COLLATE BINARY, DISTINCT would need the columns' collations, which may be application-defined.
     const values = table.columns.map((column) => `${rowValueSql(column)} COLLATE BINARY`).join(", ");
     const names = table.columns.map((column) => id(valueColumn(column))).join(", ");
@@ -258,12 +264,17 @@ export class ChangeLogMigrator {
         `t.${id(column)}${knownCollate(findCollation(column))} = e.${id(valueColumn(column))}`
       );
       const log = id(logName(table.name));
+      const keys = table.key.map((key) => id(valueColumn(key)));
+      const lastWholeRows = `SELECT ${keys}, max(seq) AS seq FROM ${log} ` +
+        `WHERE seq IN (SELECT value FROM json_each(?)) GROUP BY ${keys}`;
+      const isOwnRow = table.key.map((key, i) => `w.${keys[i]} = +t.${id(key)} COLLATE BINARY`).join(" AND ");
       // CROSS JOIN makes SQLite scan the entries and find the rows through the constraint's index.
       this.db.prepare(
         `INSERT INTO ${log}(op, ${names}) SELECT DISTINCT ${OP_UPDATE}, ${values} FROM ${log} AS e CROSS JOIN ` +
-          `main.${id(table.name)} AS t WHERE e.${IS_ENTRY} AND e.op NOT IN (${OP_DELETE}, ${OP_WITHDRAWN_PATCH}) ` +
+          `main.${id(table.name)} AS t LEFT JOIN (${lastWholeRows}) AS w ON ${isOwnRow} ` +
+          `WHERE e.${IS_ENTRY} AND e.op NOT IN (${OP_DELETE}, ${OP_WITHDRAWN_PATCH}) AND e.seq > ifnull(w.seq, 0) ` +
           `AND e.seq NOT IN (SELECT value FROM json_each(?)) AND ${sameValue.join(" AND ")} AND NOT (${sameRow})`,
-      ).run(JSON.stringify(patches));
+      ).run(JSON.stringify(wholeRows), JSON.stringify(patches));
     }
   }
 

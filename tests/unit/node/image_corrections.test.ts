@@ -56,6 +56,19 @@ test("an offline node's update of a UNIQUE value keeps what was written to a col
   await origin.publish("ALTER TABLE post ADD COLUMN stars INTEGER NOT NULL DEFAULT 0");
   await origin.publish("UPDATE post SET stars = 4; UPDATE post SET stars = 5");
   await offline.start();
-  await cluster.expectRows("SELECT slug, stars FROM post", ["new 5"]);
+  await cluster.expectRows("SELECT * FROM post", ["1 new draft 5"]);
   await cluster.expectRows("SELECT kind FROM __marmot__conflicts", []);
+});
+
+test("a row that has lent its UNIQUE value to another one keeps an edit that follows a migration", async () => {
+  await using cluster = await DiskCluster.create(`${SCHEMA}, (2, NULL, 'draft')`);
+  const [origin, offline] = [await cluster.add({ merge: "column", schema: "replicated" }), await cluster.add()];
+  await offline.stop();
+  const move = (from: number, to: number) =>
+    `UPDATE post SET slug = NULL WHERE id = ${from}; UPDATE post SET slug = 'old' WHERE id = ${to};`;
+  offline.write(move(1, 2) + move(2, 1));
+  await origin.publish("BEGIN IMMEDIATE; ALTER TABLE post ADD COLUMN title; UPDATE post SET title = id; COMMIT");
+  await origin.publish("UPDATE post SET state = 'public' WHERE id = 1");
+  await offline.start();
+  await cluster.expectRows("SELECT * FROM post ORDER BY id", ["1 old public 1", "2  draft 2"]);
 });
