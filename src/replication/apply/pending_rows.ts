@@ -96,16 +96,17 @@ export class PendingRows implements NewerChanges {
   }
 
   /**
-   * Returns the newest patch that overrides a value that the change has changed. A whole row has not changed a column
-   * that still has the value that this node replaced.
+   * Returns the newest patch that overrides a value that the change has changed. A whole row or a correction has not
+   * changed a column that still has the value that this node replaced.
    * @param cells the change's values that differ from the patched ones, by column
    */
-  findOverridingPatch({ patch }: Change, key: Key, cells: ReadonlyMap<number, SqlValue>): number | undefined {
+  findOverridingPatch(change: Change, key: Key, cells: ReadonlyMap<number, SqlValue>): number | undefined {
     if (cells.size === 0) return undefined;
     const { pending, log } = this.local;
+    const isWritten = change.patch !== undefined && !hasCorrectionMark(change);
     return findHighest(
       pending.findPatchedColumns(key, this.flushAcks).filter(({ column }) => {
-        if (patch !== undefined || !cells.has(column)) return cells.has(column);
+        if (isWritten || !cells.has(column)) return cells.has(column);
         const oldest = pending.findOldestAssignment(key, column, this.flushAcks());
         const [entry] = log.readEntries(oldest - 1, oldest);
         return entry?.before === undefined || !isIdenticalValue(entry.before[column]!, cells.get(column)!);

@@ -63,7 +63,7 @@ export function applyChanges(
     }
     guardUndo(tx, changes, local, mapping);
     const blobs = new BlobGuard(tx, changes, local, mapping, origin);
-    const pipeline = new Pipeline(tx, local, mapping, origin, parked, blobs);
+    const pipeline = new Pipeline(tx, local, mapping, origin, parked, blobs, changes);
     local.writer.withKeys(() => changes.map((change) => extractKey(change, mapping)), () => {
       if (local.log.sumColumns.length === 0) pipeline.run(changes);
       else pipeline.runWithSums(changes);
@@ -109,10 +109,12 @@ class Pipeline {
     private readonly origin: ChangeOrigin,
     private readonly parked: ParkedContext | undefined,
     blobs: BlobGuard,
+    changes: readonly Change[],
   ) {
     const pending = this.pending = tx.getPendingRows(local);
     this.guard = tx.uncaptured.createGuard(tx, local, origin);
-    this.lookup = new RowLookup(local, mapping, tx.updates, pending, parked?.later);
+    const batch = origin.kind === "remote" ? changes : [];
+    this.lookup = new RowLookup(local, mapping, tx.updates, pending, parked?.later, batch);
     this.writes = new RowWrites(local, mapping, {
       newer: (key) => pending?.findUnsetColumns(key),
       isUnclaimed: (row) => !pending?.hasUniqueValueOf(row),

@@ -2,6 +2,7 @@
  * Prepares the decision about a change: maps its values to the local columns, and looks up what this node knows about
  * its row. Nothing here writes to a table.
  */
+import { hasCorrectionMark } from "../../sqlite/changelog/stamp_marks.ts";
 import type { CarriedColumns } from "../../sqlite/writer/row_writer.ts";
 import {
   type Change,
@@ -18,7 +19,7 @@ import type { NewerChanges, PendingRows } from "./pending_rows.ts";
 import type { PendingUpdates } from "./pending_updates.ts";
 import { type ChangeKind, classifyChange, type RowState } from "./precedence.ts";
 import { type RowWrite, toRow } from "./row_writes.ts";
-import type { ColumnMapping, LocalTable } from "./table_mapping.ts";
+import { type ColumnMapping, extractKey, type LocalTable } from "./table_mapping.ts";
 import { isCounted } from "../../wire/counted_rows.ts";
 
 /** Values by index of the local column. */
@@ -59,14 +60,20 @@ export class RowLookup {
   private readonly patches = new Map<string, LocalPatch>();
   private readonly hasAllColumns: boolean;
   private isEmptied: boolean | undefined;
+  /** The corrections in `batch`, by canonical key. */
+  private corrections: Map<string, Change[]> | undefined;
 
-  /** @param pending undefined if the table has no pending entries */
+  /**
+   * @param pending undefined if the table has no pending entries
+   * @param batch the changes that are being applied, if they come from one message of another node
+   */
   constructor(
     private readonly local: LocalTable,
     private readonly mapping: ColumnMapping,
     private readonly updates: PendingUpdates,
     private readonly pending: PendingRows | undefined,
     private readonly laterParked: NewerChanges | undefined,
+    private readonly batch: readonly Change[],
   ) {
     this.hasAllColumns = mapping.carried.columns.length === local.table.columns.length;
   }
@@ -105,6 +112,7 @@ export class RowLookup {
       ? composeColumns(laterParked?.findPatchedColumns(key), pending?.findPatchedColumns(key))
       : undefined;
     const { write, overridden } = patched === undefined ? { write: own } : this.applyPatches(own, patched);
+    for (const column of overridden?.size ? this.listCorrectedColumns(received, key) : []) overridden!.delete(column);
     const overridingPatch = overridden && pending?.findOverridingPatch(change, key, overridden);
     const mayBeDisplaced = setsValues && unsetColumns === undefined && this.local.table.uniques.length > 0 &&
       (!isMissing || this.hasAllColumns);
@@ -152,6 +160,18 @@ export class RowLookup {
     };
     this.patches.set(actions, patch);
     return patch;
+  }
+
+  /** A whole row has only outdated values in these columns, so that replacing them loses nothing. */
+  private listCorrectedColumns({ patch, seq }: Change, key: Key): number[] {
+    if (patch !== undefined) return [];
+    const { writer } = this.local;
+    this.corrections ??= Map.groupBy(
+      this.batch.filter((change) => change.patch !== undefined && hasCorrectionMark(change)),
+      (change) => writer.canonicalizeKey(extractKey(change, this.mapping)),
+    );
+    const later = this.corrections.get(writer.canonicalizeKey(key))?.filter((correction) => correction.seq > seq) ?? [];
+    return later.flatMap((correction) => this.mapPatch(correction.patch!).carried.columns);
   }
 
   private needsRow(patch: LocalPatch): boolean {

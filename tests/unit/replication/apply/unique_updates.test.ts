@@ -152,6 +152,26 @@ test("a correction yields to a newer password", async () => {
   await cluster.expectOracle(USERS);
 });
 
+for (const [later, conflicts] of [["hi = 8", 0], ["email = 'c', password = 'b'", 1]] as const) {
+  test(`a newer password has ${conflicts} conflicts with a whole row, its correction and ${later}`, async () => {
+    await using cluster = await startSumming(SCHEMA);
+    const { a, b } = cluster;
+    b.run(update("email = 'b'"));
+    a.run(update("password = 'first'"));
+    await cluster.exchange([a]);
+    a.run(update("password = 'second'"));
+    b.node.receive(0, Infinity);
+    while (b.node.apply(0) !== undefined);
+    b.run(update(later));
+    await cluster.exchange([b]);
+    a.node.receive(0, Infinity);
+    while (a.node.apply(0) !== undefined);
+    await cluster.settle();
+    for (const member of [a, b]) assert.deepEqual(member.rows("SELECT password FROM users"), [["second"]]);
+    assert.equal(a.rows(CONFLICTS).length, conflicts);
+  });
+}
+
 test("a remote UNIQUE value that a pending row has taken is logged, and the other columns merge", async () => {
   await using cluster = await startSumming(`${SCHEMA}, (2, 'e2', 'n2', 'p', 0, 9)`);
   const { a, b } = cluster;
