@@ -528,7 +528,8 @@ export class Applier {
     const predatesColumn = changes.some(({ seq }) => log.columnsAddedAfter(seq).length > 0);
     // An image decides about the values that a rebuild has filled in. A patch would pass them off as edits.
     if (predatesColumn && !tx.uncaptured.awaitsImage(table.name)) {
-      tx.updates.checkAddedColumns(changes, local, target.mapping);
+      // Until their entries exist, nothing protects those values from later messages.
+      if (tx.updates.checkAddedColumns(changes, local, target.mapping)) tx.mustCommit = true;
     }
     if (log.sumColumns.length > 0 && this.parkedTables.has(table.name)) {
       this.sums.openAccounts({ ...target, pending: tx.getPendingRows(local) }, changes);

@@ -67,19 +67,20 @@ export class MergedUpdates {
 
   /**
    * Takes the values of an applied change that pending entries hide without need, and records those that conflict.
-   * Returns false, with nothing changed, if the ordinary conflict applies.
+   * Returns the columns that the application has written, or undefined, with nothing changed, if the ordinary conflict
+   * applies.
    */
   merge(
     examined: ExaminedChange,
     target: Omit<WriteTarget, "kind">,
     pending: PendingRows,
     source: ChangeOrigin,
-  ): boolean {
+  ): readonly number[] | undefined {
     const { local, mapping } = target;
     const { change, unpatched: { key, carried, values }, unsetColumns } = examined;
     const row = this.findRow(examined, local, pending, source);
     const stored = row && local.writer.read(key);
-    if (row === undefined || stored === undefined) return false;
+    if (row === undefined || stored === undefined) return undefined;
     for (const column of unsetColumns ?? []) if (!row.added.has(column)) row.added.set(column, stored[column]!);
     const current = overlay(stored, row.taken);
     const remote = local.writer.mergeRow(current, carried, values) as SqlValue[];
@@ -109,7 +110,7 @@ export class MergedUpdates {
       }
     }
     if (losers.size > 0) this.recordLosers(examined, target, row, overlay(stored, row.taken), losers, source);
-    return true;
+    return row.updates.flatMap(({ changed, isCorrection }) => isCorrection ? [] : changed);
   }
 
   /** Writes the taken values. Until now, the tables have had to match the entries that are in the change logs. */

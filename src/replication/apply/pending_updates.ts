@@ -88,8 +88,10 @@ export class PendingUpdates {
    * Publishes the added columns that patches include only since they were sent. The patches have kept remote values out
    * of these columns, so other nodes must receive the local ones.
    * @param changes local changes that are being read back, and whose entries still exist
+   * @returns true if it has added a patch
    */
-  checkAddedColumns(changes: readonly Change[], local: LocalTable, { carried }: ColumnMapping): void {
+  checkAddedColumns(changes: readonly Change[], local: LocalTable, { carried }: ColumnMapping): boolean {
+    let hasPatches = false;
     for (const { seq, patch } of changes) {
       const unsent = local.log.columnsAddedAfter(seq).filter((column) => !carried.columns.includes(column));
       if (patch === undefined || unsent.length === 0) continue;
@@ -97,9 +99,11 @@ export class PendingUpdates {
         if (before === undefined) continue;
         for (const column of unsent.filter((column) => !isIdenticalValue(before[column]!, values[column]!))) {
           this.addToPatch(local, local.writer.extractKey(values), column, before[column]!);
+          hasPatches = true;
         }
       }
     }
+    return hasPatches;
   }
 
   /**

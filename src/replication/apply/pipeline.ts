@@ -171,14 +171,18 @@ class Pipeline {
     // The record of lost updates shows the local row and its entries, which the write removes.
     if (conflict === "updates lost") this.record(conflict, examined);
     this.write(action, examined);
-    const isMerged = (action === "write" || action === "keep newer and raise") && this.pending !== undefined &&
-      this.guard === undefined &&
-      tx.merges.merge(examined, { local, mapping: this.mapping }, this.pending, origin);
-    if (!isMerged && conflict !== "updates lost" && conflict !== undefined) this.record(conflict, examined);
+    const mayMerge = (action === "write" || action === "keep newer and raise") && this.guard === undefined;
+    const written = mayMerge && this.pending !== undefined
+      ? tx.merges.merge(examined, { local, mapping: this.mapping }, this.pending, origin)
+      : undefined;
+    if (written === undefined && conflict !== "updates lost" && conflict !== undefined) this.record(conflict, examined);
     assertNoSilentLoss(tx.conflictRecorder.total > logged || !this.losesRow(action, examined, isSeen));
     // This comes last, because the record must show the values that this node will publish.
     if (action === "keep newer" || action === "keep newer and raise") {
-      this.writes.writeUnsetColumns(examined.write, examined.unsetColumns!);
+      this.writes.writeUnsetColumns(
+        examined.write,
+        examined.unsetColumns!.filter((column) => !written?.includes(column)),
+      );
     }
     if (action === "withdraw") this.applyContested(change, key);
   }

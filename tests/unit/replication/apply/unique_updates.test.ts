@@ -2,6 +2,7 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { readConflicts } from "../../../../src/sqlite/metadata/conflicts.ts";
+import { toDisplayValue } from "../../../../src/wire/change.ts";
 import { sweepBlobs, writeBlob } from "../../../harness/applications/streaming.ts";
 import { settle } from "../../../harness/in_process/core_node.ts";
 import { Random } from "../../../harness/runner/random.ts";
@@ -169,6 +170,32 @@ for (const [later, conflicts] of [["hi = 8", 0], ["email = 'c', password = 'b'",
     await cluster.settle();
     for (const member of [a, b]) assert.deepEqual(member.rows("SELECT password FROM users"), [["second"]]);
     assert.equal(a.rows(CONFLICTS).length, conflicts);
+  });
+}
+
+for (const isOwnFirst of [true, false]) {
+  const order = isOwnFirst ? "follows" : "precedes";
+  test(`a value in a column that Marmot had not noticed wins if a remote one ${order} a patch in flight`, async () => {
+    await using cluster = await startSumming(SCHEMA);
+    const { a, b, streams: [stream] } = cluster;
+    const send = async ({ node }: typeof a) => {
+      for (let attempt = 0; attempt < 2; attempt++) await Promise.resolve(node.publish(0)).then(settle);
+      stream!.flush();
+    };
+    b.run("ALTER TABLE users ADD COLUMN note");
+    a.run(update("password = 'a'"));
+    b.run(update(isOwnFirst ? "hi = 8" : "hi = 8, note = 'b'"));
+    for (const member of isOwnFirst ? [a, b] : [b, a]) await send(member);
+    a.run(`ALTER TABLE users ADD COLUMN note; ${update("note = 'a'")} ${update("email = 'a'")}`);
+    a.node.receive(0, Infinity);
+    while (a.node.apply(0) !== undefined);
+    if (isOwnFirst) b.run(update("note = 'b'"));
+    await send(b);
+    await cluster.settle();
+    for (const member of [a, b]) assert.deepEqual(member.rows(USERS), [[1, "a", "n", "a", 0, 8, "a"]]);
+    assert.deepEqual(readConflicts(a.node.db, {}).map(({ loser }) => toDisplayValue(loser!.changes[0]!.values[6]!)), [
+      "b",
+    ]);
   });
 }
 
