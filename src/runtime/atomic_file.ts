@@ -14,7 +14,7 @@ import {
   writeFileSync,
 } from "node:fs";
 import { open } from "node:fs/promises";
-import { dirname, resolve } from "node:path";
+import { dirname, parse, resolve } from "node:path";
 import process from "node:process";
 import { clearTimeout, setTimeout } from "node:timers";
 import { errorCode, unlessFailing } from "../core/errors.ts";
@@ -133,16 +133,26 @@ export function writeSymbolicLink(path: string, target: string): void {
 
 /** Creates a directory and its missing parents, which by default only their owner can use. */
 export function createDirectoryDurably(path: string, mode: number = PRIVATE_DIRECTORY_MODE): void {
+  // This fails if a file is in the way.
+  if (existsSync(path)) mkdirSync(path, { recursive: true, mode });
+  else createSubdirectoryDurably(parse(resolve(path)).root, path, mode);
+}
+
+/** Like `createDirectoryDurably`, but fails instead of creating `root`, even if that vanishes during the call. */
+export function createSubdirectoryDurably(root: string, path: string, mode: number = PRIVATE_DIRECTORY_MODE): void {
   const missing: string[] = [];
-  for (let folder = resolve(path); !existsSync(folder) && folder !== dirname(folder); folder = dirname(folder)) {
+  for (let folder = resolve(path); folder !== resolve(root) && !existsSync(folder); folder = dirname(folder)) {
     missing.unshift(folder);
   }
   for (const folder of missing) {
-    mkdirSync(folder, { recursive: true, mode });
+    try {
+      mkdirSync(folder, { mode });
+    } catch (error) {
+      // Another process may have created it.
+      if (!existsSync(folder)) throw error;
+    }
     inheritOwner(folder);
   }
-  // This fails if a file is in the way.
-  if (missing.length === 0) mkdirSync(path, { recursive: true, mode });
   for (const folder of missing.toReversed()) syncDirectory(dirname(folder));
 }
 

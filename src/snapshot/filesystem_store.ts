@@ -1,11 +1,11 @@
 /** Implements a store in a directory, typically on another disk or a network file system. */
-import { accessSync, constants } from "node:fs";
+import { constants } from "node:fs";
 import { access, readdir, readFile } from "node:fs/promises";
 import { dirname, join } from "node:path";
 import { errorCode, errorMessage, EXIT, MarmotError, unlessMissing } from "../core/errors.ts";
 import type { Store } from "../core/store_interface.ts";
 import { chooseTempName, DirectoryTracker, isTempFile, TEMP_SUFFIX } from "./directory_tracking.ts";
-import { createDirectoryDurably, writeFileAtomicAsync } from "../runtime/atomic_file.ts";
+import { createSubdirectoryDurably, writeFileAtomicAsync } from "../runtime/atomic_file.ts";
 import { rm, rmdir } from "../runtime/file_entries.ts";
 
 /** Its message gives the cause and the remedy. */
@@ -23,11 +23,7 @@ export class FilesystemStore implements Store {
     const path = this.locate(name);
     await this.attempt("write to", signal, async () => {
       await this.requireRoot();
-      if (!await this.has(dirname(name), signal)) {
-        // The root may have vanished meanwhile, and it must not be created.
-        accessSync(this.folder);
-        createDirectoryDurably(dirname(path));
-      }
+      if (!await this.has(dirname(name), signal)) createSubdirectoryDurably(this.folder, dirname(path));
       const temporary = chooseTempName(path);
       await writeFileAtomicAsync(path, data, temporary).catch(async (error) => {
         await rm(temporary, { force: true });
