@@ -6,7 +6,6 @@
 import { MarmotError } from "./errors.ts";
 import { formatCommand, quoteShellWord } from "./format.ts";
 import { splitNodeName } from "./node_names.ts";
-import type { Log, LogFields } from "./runtime_interface.ts";
 
 /** Stands for the database of a node that the message cannot name. */
 export const UNKNOWN_DATABASE = "DATABASE";
@@ -21,8 +20,6 @@ const INCOMPLETE_COMMAND = new RegExp(
   "g",
 );
 const STORE_COMMANDS = ["restore", "snapshot", "snapshots"];
-/** The log fields that hold Marmot's own explanations. Others can hold the names and values of users. */
-const EXPLAINING_FIELDS = ["reason", "error", "hint", "remedy", "change"];
 
 export interface CommandTarget {
   readonly dbPath: string | undefined;
@@ -42,23 +39,6 @@ export function completeCommands(text: string, { dbPath, storeArguments = [] }: 
 export function completeError<T>(error: T, target: CommandTarget): T {
   if (error instanceof MarmotError) error.message = completeCommands(error.message, target);
   return error;
-}
-
-export function completeLog(log: Log, target: CommandTarget): Log {
-  const completeField = (
-    [name, value]: [string, LogFields[string]],
-  ) => [name, typeof value === "string" && EXPLAINING_FIELDS.includes(name) ? completeCommands(value, target) : value];
-  const wrapLevel = (level: "info" | "warn" | "error"): Log["info"] => (message, fields) =>
-    log[level](
-      completeCommands(message, target),
-      fields && Object.fromEntries(Object.entries(fields).map(completeField)),
-    );
-  return {
-    ...log,
-    info: wrapLevel("info"),
-    warn: wrapLevel("warn"),
-    error: wrapLevel("error"),
-  };
 }
 
 /** Returns the start of a command for another node, with the database path in that node's name. */

@@ -2,8 +2,7 @@
 import { formatCount } from "../core/format.ts";
 import { type Advice, FAULT_ERRORS, FAULT_WARNINGS } from "../core/fault_codes.ts";
 import { sum } from "../core/numbers.ts";
-import { completeCommands } from "../core/suggested_commands.ts";
-import { writeRemedy } from "../state/remedies.ts";
+import { completeMessage, writeRemedy } from "../state/remedies.ts";
 import type { OrphanedRows } from "../state/verify_report.ts";
 
 export type Severity = "error" | "warning";
@@ -311,9 +310,9 @@ export function buildFindings(observations: Observations, dbPath: string, contex
     const { consequence, fixable = false } = advice;
     const count = sum(items.map(({ rows = 1 }) => rows));
     const written = remedies?.[kind] ?? writeRemedy((command) => advice.remedy(command, takeTurns), dbPath);
-    const remedy = completeCommands(written, { dbPath });
+    const remedy = completeMessage(written, { dbPath });
     const listed = items.filter(({ table, detail }) => (table ?? detail) !== undefined)
-      .map((item) => item.detail === undefined ? item : { ...item, detail: completeCommands(item.detail, { dbPath }) });
+      .map((item) => item.detail === undefined ? item : { ...item, detail: completeMessage(item.detail, { dbPath }) });
     return [{ kind, severity, title: advice.title(count), count, consequence, remedy, fixable, items: listed }];
   });
   const errors = findings.filter(({ severity }) => severity === "error").length;

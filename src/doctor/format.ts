@@ -1,6 +1,6 @@
 /** Formats findings as the report of `marmot doctor` and as the summaries of other commands. */
 import { formatCommand, formatCount, joinLines } from "../core/format.ts";
-import { completeCommands } from "../core/suggested_commands.ts";
+import { completeMessage } from "../state/remedies.ts";
 import type { ExaminedStatus } from "./examine.ts";
 import { type Finding, type FindingItem, type Findings, splitRemedy } from "./findings.ts";
 
@@ -24,7 +24,7 @@ export function formatFindings(report: Findings, dbPath: string, isLeased = fals
     ? `No problems found in ${dbPath}.`
     : `Found ${formatTotals(report)} in ${dbPath}.`;
   // A report without errors is easily taken as proof that the application can write on several nodes.
-  if (report.errors === 0 && !isLeased) blocks.push(completeCommands(NOT_CHECKED, { dbPath }));
+  if (report.errors === 0 && !isLeased) blocks.push(completeMessage(NOT_CHECKED, { dbPath }));
   if (report.excluded?.length) {
     blocks.push(
       joinLines(["Excluded tables, whose rows exist only on this node:", ...wrap(report.excluded.join(", "), "-", 2)]),

@@ -8,7 +8,7 @@ import type { ExaminedStatus } from "../doctor/examine.ts";
 import { endangersData, type Finding, type FindingKind, splitRemedy } from "../doctor/findings.ts";
 import { type Advice, FAULT_ADVICE } from "../core/fault_codes.ts";
 import { sum } from "../core/numbers.ts";
-import { completeCommands } from "../core/suggested_commands.ts";
+import { completeMessage } from "../state/remedies.ts";
 import { formatFault } from "../state/faults.ts";
 import { describeSilence } from "../state/health_check.ts";
 import { describeMigration, findPause } from "../state/status.ts";
@@ -137,7 +137,7 @@ function checkConnection({ report }: Facts): Concern[] {
     title: "The brokers are unreachable or have no quorum",
     action: "Bring the brokers back",
     items: [
-      ...reasons.map(({ reason }) => completeCommands(reason, { dbPath: report.db })),
+      ...reasons.map(({ reason }) => completeMessage(reason, { dbPath: report.db })),
       ...pending > 0 ? [`${formatCount(pending, "change")} pending`] : [],
     ],
     advice: "New writes stay on this machine, and those that need the write lease fail. If the brokers are forming " +

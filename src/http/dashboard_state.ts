@@ -7,7 +7,7 @@ import { describeEvent } from "../core/events.ts";
 import { formatCommand } from "../core/format.ts";
 import { msSince } from "../core/problems.ts";
 import { retry, type RetryPolicy } from "../core/retry.ts";
-import { completeCommands } from "../core/suggested_commands.ts";
+import { completeMessage } from "../state/remedies.ts";
 import { addFindings, DEFAULT_SETTINGS, type ExaminedStatus, readSchemaKey } from "../doctor/examine.ts";
 import type { Node } from "../node/node.ts";
 import { readFreeBytes } from "../runtime/free_space.ts";
@@ -156,7 +156,7 @@ async function collectState(
     snapshots: snapshots.slice(-MAX_SNAPSHOTS).reverse(),
     conflicts,
     events:
-      report.events?.map((count) => ({ ...count, description: completeCommands(describeEvent(count.event), node) })) ??
+      report.events?.map((count) => ({ ...count, description: completeMessage(describeEvent(count.event), node) })) ??
         [],
   };
   return { state, facts: { report, pendingSeconds, nodes: nodesCurrent ? nodes : [], quorum, backup } };

@@ -5,10 +5,9 @@ import { fold } from "../sqlite/driver/quote.ts";
 import { judgeBackup, readBackupFile } from "./backup_file.ts";
 import type { NodePlace } from "./data_directory.ts";
 import { type Advice, FAULT_ADVICE, FAULT_ERRORS, type FaultCode } from "../core/fault_codes.ts";
-import { completeCommands } from "../core/suggested_commands.ts";
 import { findFullDisk } from "./full_disk.ts";
 import { readProxyReport } from "./proxy_report_file.ts";
-import { writeRemedy } from "./remedies.ts";
+import { completeMessage, writeRemedy } from "./remedies.ts";
 import { listSetAside } from "./set_aside.ts";
 import { readSite } from "./site_file.ts";
 import { readVerifyFile } from "./verify_report.ts";
@@ -76,7 +75,7 @@ function advise({ remedy, ...fault }: Detected, place: NodePlace): Fault {
   const dbPath = fault.subject === "broker" ? readSite(place.dbPath).main : place.dbPath;
   return {
     ...fault,
-    cause: completeCommands(fault.cause, { dbPath }),
+    cause: completeMessage(fault.cause, { dbPath }),
     severity: fault.code in FAULT_ERRORS ? "error" : "warning",
     remedy: writeRemedy(remedy ?? FAULT_ADVICE[fault.code].remedy, dbPath),
   };

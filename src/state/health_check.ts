@@ -2,7 +2,7 @@
 import { isBrokerOutage, msSince, type Problem } from "../core/problems.ts";
 import type { Clock } from "../core/runtime_interface.ts";
 import { formatCommand } from "../core/format.ts";
-import { completeCommands } from "../core/suggested_commands.ts";
+import { completeMessage } from "./remedies.ts";
 import type { BlobWatch } from "../sqlite/changelog/blob_watches.ts";
 import { describeStreamedBlobs, findStreamedBlobs } from "../sqlite/install/streamed_contents.ts";
 import { describeStartup, withDatabase } from "./data_directory.ts";
@@ -76,7 +76,7 @@ export function findFailure(report: StatusReport): { readonly reason: string; re
   // A node without its broker does not replicate, even where that is normal.
   const outages = problems.filter(isBrokerOutage).map((problem) => ({
     ...problem,
-    cause: completeCommands(problem.reason, { dbPath: report.db }),
+    cause: completeMessage(problem.reason, { dbPath: report.db }),
   }));
   const [first, ...others] = [...errors, ...outages].sort((a, b) => (a.since ?? "").localeCompare(b.since ?? ""));
   const more = others.length === 0 ? "" : ` (and ${others.length} more; see ${formatCommand("status", report.db)})`;

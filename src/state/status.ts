@@ -43,7 +43,7 @@ import { findFullDisk } from "./full_disk.ts";
 import { formatPosition } from "../core/position.ts";
 import { readPosition } from "./position.ts";
 import { PROXY_OUTCOMES, type ProxyReport, type ProxyStatus } from "../core/proxy_report.ts";
-import { completeCommands } from "../core/suggested_commands.ts";
+import { completeMessage } from "./remedies.ts";
 import { readProxyReport } from "./proxy_report_file.ts";
 import { type LastVerified, readVerifyFile } from "./verify_report.ts";
 import { writeFileAtomic } from "../runtime/atomic_file.ts";
@@ -560,7 +560,7 @@ export function formatStatus(report: StatusReport, main?: StatusReport): string 
       `ids        ${table}: next ID is ${next}; clients that use 32-bit integers cannot read IDs above ${2 ** 31 - 1}`,
     );
   }
-  for (const reason of report.running ? [] : report.stops) lines.push(`stopped    ${completeCommands(reason, target)}`);
+  for (const reason of report.running ? [] : report.stops) lines.push(`stopped    ${completeMessage(reason, target)}`);
   const own = faults.filter(({ name, cause }) => name || !main?.faults?.some((one) => one.cause === cause));
   for (const [code, group] of Map.groupBy(own, ({ code }) => code)) {
     for (const one of group) lines.push(`problem    ${formatFault(one)}${one.since ? ` (since ${one.since})` : ""}`);
@@ -568,9 +568,9 @@ export function formatStatus(report: StatusReport, main?: StatusReport): string 
   }
   lines.push(...main === undefined ? formatClusterLine(report) : [], ...formatConsistencyLines(report));
   for (const { event, times, last } of events) {
-    lines.push(`event      ${completeCommands(describeEvent(event), target)} (count ${times}, last at ${last})`);
+    lines.push(`event      ${completeMessage(describeEvent(event), target)} (count ${times}, last at ${last})`);
   }
-  for (const { name, reason } of report.excluded) lines.push(`excluded   ${name}: ${completeCommands(reason, target)}`);
+  for (const { name, reason } of report.excluded) lines.push(`excluded   ${name}: ${completeMessage(reason, target)}`);
   return joinLines(lines);
 }
 

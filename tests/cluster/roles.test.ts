@@ -5,6 +5,7 @@ import { dirname, join } from "node:path";
 import { readMemberKeys } from "../../src/broker/server/authorized_keys.ts";
 import { EXIT } from "../../src/core/errors.ts";
 import { readMemberFile } from "../../src/state/membership_file.ts";
+import { completeMessage } from "../../src/state/remedies.ts";
 import { listStartedAuxiliaries } from "../../src/state/site_file.ts";
 import { App } from "../harness/applications/app.ts";
 import { inviteNode, SEED_NODE_OPTIONS } from "../harness/processes/autocluster.ts";
@@ -63,6 +64,27 @@ test("a member becomes a device with its pending writes, a reader follows, and f
   await till.app.run("INSERT INTO note VALUES ('unwanted', '')");
   await waitForLog(till, /rejected the credentials/);
   assert.equal(await a.app.value("SELECT count(*) FROM note"), 2);
+});
+
+test("a device's messages refer to a full member for exactly the commands that the device refuses", async (cluster) => {
+  const { a } = cluster;
+  const { path, args } = await inviteNode(cluster, "till", a);
+  const till = new TestNode("till", path, await App.start(path), args, false);
+  cluster.nodes.push(till);
+  await till.start("--join", (await marmot(a, ["invite", "--role", "device"])).stdout.trim());
+  await marmot(till, ["wait"]);
+  const suggestions = [
+    ...["cluster grow", "cluster shrink", "cluster take-over", "forget 01234567", "import rows", "invite", "snapshot"],
+    ...["conflicts", "conflicts --dismiss ID", "conflicts --restore ID", "ids", "ids --block 256", "lock -- true"],
+    ...["keyless", "keyless replicate", "merge", "merge note --max body", "schema", "schema replicated", "verify"],
+    ...["doctor", "nodes", "snapshots", "status"],
+  ];
+  for (const suggestion of suggestions) {
+    const message = completeMessage(`\`marmot ${suggestion}\``, { dbPath: path });
+    const words = message.split("`")[1].split(" ").slice(1).map((word) => word === "DATABASE" ? path : word);
+    const { stderr } = await runProgram([...marmotCommand(), ...words]);
+    assert.equal(message.includes("use a full member"), stderr.includes("Run it on a full member"), message + stderr);
+  }
 });
 
 test("a forgotten device joins again after a crash, and publishes each change once", async (cluster) => {

@@ -7,7 +7,8 @@ import { EXIT, MarmotError } from "../../core/errors.ts";
 import { type HttpServer, startHttp } from "../../http/server.ts";
 import { createLog } from "../../runtime/logger.ts";
 import type { Log, Runtime } from "../../core/runtime_interface.ts";
-import { completeError, completeLog } from "../../core/suggested_commands.ts";
+import { completeError } from "../../core/suggested_commands.ts";
+import { completeLog } from "../../state/remedies.ts";
 import { systemRuntime } from "../../runtime/system_runtime.ts";
 import {
   buildConfig,

@@ -4,7 +4,7 @@ import type { EffectiveConfig } from "../../config/effective.ts";
 import { escapeText } from "../../core/format.ts";
 import { redactMessage } from "../../core/redaction.ts";
 import type { Log, LogFields } from "../../core/runtime_interface.ts";
-import { completeLog } from "../../core/suggested_commands.ts";
+import { completeLog } from "../../state/remedies.ts";
 import { toApplicationName } from "../../core/table_filter.ts";
 import { createLog } from "../../runtime/logger.ts";
 import { STDERR, STDOUT, writeStdio } from "../../runtime/stdio.ts";

@@ -7,7 +7,7 @@ import { listPeerNames } from "../../cluster/node_directory.ts";
 import { EXIT, MarmotError } from "../../core/errors.ts";
 import { formatCommand } from "../../core/format.ts";
 import type { Log } from "../../core/runtime_interface.ts";
-import { completeLog } from "../../core/suggested_commands.ts";
+import { completeLog } from "../../state/remedies.ts";
 import { type NodeHost, type RunningNode, startNode } from "../../node/node.ts";
 import { IdSequences } from "../../sqlite/metadata/id_partitions.ts";
 import {

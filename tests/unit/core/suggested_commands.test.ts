@@ -3,7 +3,8 @@ import assert from "node:assert/strict";
 import { test } from "node:test";
 import { BrokerUnreachableError } from "../../../src/core/errors.ts";
 import type { Log, LogFields } from "../../../src/core/runtime_interface.ts";
-import { completeCommands, completeError, completeLog, formatCommandOn } from "../../../src/core/suggested_commands.ts";
+import { completeCommands, completeError, formatCommandOn } from "../../../src/core/suggested_commands.ts";
+import { completeLog } from "../../../src/state/remedies.ts";
 
 const TARGET = { dbPath: "/srv/my shop.db" };
 

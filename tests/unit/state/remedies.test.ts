@@ -1,4 +1,4 @@
-/** Tests that a remedy suggests each command for a node that may run it. */
+/** Tests that a remedy or a message suggests each command for a node that may run it. */
 import assert from "node:assert/strict";
 import { mkdirSync, writeFileSync } from "node:fs";
 import { test } from "node:test";
@@ -7,6 +7,8 @@ import { buildFindings } from "../../../src/doctor/findings.ts";
 import { resolveDatabasePaths } from "../../../src/state/database_paths.ts";
 import { listFaults } from "../../../src/state/faults.ts";
 import { writeMemberFile } from "../../../src/state/membership_file.ts";
+import { completeLog } from "../../../src/state/remedies.ts";
+import { createRecordingLog } from "../../harness/doubles/recording_log.ts";
 import { tempFolder } from "../../harness/runner/tmp.ts";
 
 for (const role of [undefined, "reader", "device"] as const) {
@@ -28,5 +30,14 @@ for (const role of [undefined, "reader", "device"] as const) {
     assertSuggests(stopped!.remedy, "status", true);
     const { findings: [finding] } = buildFindings({ verification_unanswered: [{ detail: "b" }] }, place.dbPath);
     assertSuggests(finding!.remedy, "verify", role === undefined);
+
+    const log = createRecordingLog();
+    const reason = "Run `marmot ids --block 256`.";
+    completeLog(log, place).warn("see `marmot schema`", { reason });
+    const expected = role === undefined
+      ? `Run \`marmot ids ${place.dbPath} --block 256\`.`
+      : "Run `marmot ids DATABASE --block 256` (use a full member for that command).";
+    const [{ message, fields }] = log.entries;
+    assert.deepEqual([message, fields.reason], [`see \`marmot schema ${place.dbPath}\``, expected]);
   });
 }
