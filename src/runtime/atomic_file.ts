@@ -133,9 +133,10 @@ export function writeSymbolicLink(path: string, target: string): void {
 
 /** Creates a directory and its missing parents, which by default only their owner can use. */
 export function createDirectoryDurably(path: string, mode: number = PRIVATE_DIRECTORY_MODE): void {
+  const folder = resolve(path);
   // This fails if a file is in the way.
-  if (existsSync(path)) mkdirSync(path, { recursive: true, mode });
-  else createSubdirectoryDurably(parse(resolve(path)).root, path, mode);
+  if (existsSync(folder)) mkdirSync(folder, { recursive: true, mode });
+  else createSubdirectoryDurably(parse(folder).root, folder, mode);
 }
 
 /** Like `createDirectoryDurably`, but fails instead of creating `root`, even if that vanishes during the call. */

@@ -41,6 +41,8 @@ test("a subdirectory is created with its parents, but never with its root", asyn
 test("a directory is not created if a file is in its way", async () => {
   await using folder = await tempFolder();
   writeFileSync(folder.file("store"), "");
-  assert.throws(() => createDirectoryDurably(folder.file("store")), { code: "EEXIST" });
+  for (const path of [folder.file("store"), `${folder.file("store")}/`]) {
+    assert.throws(() => createDirectoryDurably(path), { code: "EEXIST" });
+  }
   assert.throws(() => createDirectoryDurably(folder.file("store", "tables")), { code: "ENOTDIR" });
 });
