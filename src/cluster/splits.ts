@@ -96,6 +96,6 @@ export async function monitorSplits(registry: Registry, context: SplitContext): 
 function describeSplit(names: readonly string[]): string {
   const status = names.length === 1 ? formatCommandOn("status", names[0]!) : "marmot status DATABASE";
   const verb = names.length === 1 ? "has" : "have";
-  return `it has lost changes that only ${names.join(", ")} ${verb}. Run \`${status}\` there, or ` +
-    "`marmot forget NODE` here for a node that is gone";
+  return `it has lost changes that only ${names.join(", ")} ${verb}. Run \`${status}\` there. For a node ` +
+    "that is gone, run `marmot forget NODE`";
 }

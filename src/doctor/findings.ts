@@ -2,7 +2,7 @@
 import { formatCount } from "../core/format.ts";
 import { type Advice, FAULT_ERRORS, FAULT_WARNINGS } from "../core/fault_codes.ts";
 import { sum } from "../core/numbers.ts";
-import { completeMessage, writeRemedy } from "../state/remedies.ts";
+import { completeMessage, hasRole, writeRemedy } from "../state/remedies.ts";
 import type { OrphanedRows } from "../state/verify_report.ts";
 
 export type Severity = "error" | "warning";
@@ -22,6 +22,8 @@ export interface FindingItem {
 interface FindingAdvice extends Omit<Advice, "remedy"> {
   /** @param takeTurns explains how to let only one node write at a time */
   readonly remedy: (command: (name: string) => string, takeTurns: string) => string;
+  /** The remedy on a reader or a device, if no full member can apply it for that node. */
+  readonly roleRemedy?: string;
 }
 
 /** What is known about the causes, for remedies that depend on them. */
@@ -33,6 +35,7 @@ export interface RemedyContext {
 }
 
 const USE_PROXY = "Run a web site with `marmot serve` and --proxy, so that only one node writes at a time.";
+const VACUUM_COMMAND = 'sqlite3 -cmd ".timeout 10000" FILE VACUUM';
 const USE_SUM = "Or add up the changes of a column that the application only adds to or subtracts from, but never of " +
   "an ID, a state or a total that it recounts:";
 
@@ -237,8 +240,8 @@ const WARNINGS = {
   free_pages: {
     title: () => "The database file consists mostly of free pages",
     consequence: "SQLite will reuse the space, but other files cannot. VACUUM shrinks only the file of its own node.",
-    remedy: (command) =>
-      `Run it on each node that reports this: ${command("lock")} -- sqlite3 -cmd ".timeout 10000" FILE VACUUM`,
+    remedy: (command) => `Run it on each node that reports this: ${command("lock")} -- ${VACUUM_COMMAND}`,
+    roleRemedy: `Run \`${VACUUM_COMMAND}\` on this node while its application is idle.`,
   },
   rollback_journal: {
     title: () => "The database uses a rollback journal",
@@ -309,10 +312,15 @@ export function buildFindings(observations: Observations, dbPath: string, contex
     const severity = kind in ERRORS ? "error" : "warning";
     const { consequence, fixable = false } = advice;
     const count = sum(items.map(({ rows = 1 }) => rows));
-    const written = remedies?.[kind] ?? writeRemedy((command) => advice.remedy(command, takeTurns), dbPath);
+    const written = remedies?.[kind] ?? (hasRole(dbPath) ? advice.roleRemedy : undefined) ??
+      writeRemedy((command) => advice.remedy(command, takeTurns), dbPath);
     const remedy = completeMessage(written, { dbPath });
     const listed = items.filter(({ table, detail }) => (table ?? detail) !== undefined)
-      .map((item) => item.detail === undefined ? item : { ...item, detail: completeMessage(item.detail, { dbPath }) });
+      .map((item) => ({
+        ...item,
+        ...item.detail !== undefined && { detail: completeMessage(item.detail, { dbPath }) },
+        ...item.command !== undefined && { command: completeMessage(item.command, { dbPath }) },
+      }));
     return [{ kind, severity, title: advice.title(count), count, consequence, remedy, fixable, items: listed }];
   });
   const errors = findings.filter(({ severity }) => severity === "error").length;

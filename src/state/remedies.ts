@@ -40,7 +40,10 @@ export function writeRemedy(write: Advice["remedy"], dbPath: string): string {
 export function completeMessage(message: string, target: CommandTarget): string {
   const text = completeCommands(message, target);
   const redirected = target.dbPath === undefined ? undefined : redirectCommands(text, target.dbPath);
-  return redirected?.replace(/\.?$/, " (use a full member for that command)$&") ?? text;
+  if (redirected === undefined) return text;
+  // A text that consists of a command must remain valid in a shell.
+  if (text.startsWith("marmot ")) return `${redirected} # on a full member`;
+  return redirected.replace(/\.?$/, ` (${UNKNOWN_DATABASE} is that of a full member)$&`);
 }
 
 export function completeLog(log: Log, target: CommandTarget): Log {
@@ -62,6 +65,7 @@ export function completeLog(log: Log, target: CommandTarget): Log {
 
 /** Takes the database out of the commands that its node would refuse. Returns undefined if there are none. */
 function redirectCommands(text: string, dbPath: string): string | undefined {
+  if (!text.includes("marmot ")) return undefined;
   let redirected = text;
   for (const [name, following] of Object.entries(MEMBER_COMMANDS)) {
     const own = new RegExp(`${RegExp.escape(formatCommand(name, dbPath))}(?=${following})`, "g");
@@ -70,8 +74,8 @@ function redirectCommands(text: string, dbPath: string): string | undefined {
   return redirected !== text && hasRole(dbPath) ? redirected : undefined;
 }
 
-/** The message may be about a damaged data directory, and must appear even then. */
-function hasRole(dbPath: string): boolean {
+/** True for a reader or a device. A damaged data directory must not suppress the message that reports it. */
+export function hasRole(dbPath: string): boolean {
   const read = () => readRestriction(resolveDatabasePaths(readSite(dbPath).main).folder);
   return existsSync(dbPath) && unlessFailing(read) !== undefined;
 }

@@ -83,7 +83,7 @@ test("a device's messages refer to a full member for exactly the commands that t
     const message = completeMessage(`\`marmot ${suggestion}\``, { dbPath: path });
     const words = message.split("`")[1].split(" ").slice(1).map((word) => word === "DATABASE" ? path : word);
     const { stderr } = await runProgram([...marmotCommand(), ...words]);
-    assert.equal(message.includes("use a full member"), stderr.includes("Run it on a full member"), message + stderr);
+    assert.equal(message.includes("full member"), stderr.includes("Run it on a full member"), message + stderr);
   }
 });
 

@@ -30,13 +30,21 @@ for (const role of [undefined, "reader", "device"] as const) {
     assertSuggests(stopped!.remedy, "status", true);
     const { findings: [finding] } = buildFindings({ verification_unanswered: [{ detail: "b" }] }, place.dbPath);
     assertSuggests(finding!.remedy, "verify", role === undefined);
+    const command = `${formatCommand("merge", place.dbPath)} post --max seen`;
+    const observations = { contested_columns: [{ table: "post", command }], free_pages: [{ detail: "app.db" }] };
+    const found = new Map(buildFindings(observations, place.dbPath).findings.map((one) => [one.kind, one]));
+    assert.equal(
+      found.get("contested_columns").items[0].command,
+      role === undefined ? command : "marmot merge DATABASE post --max seen # on a full member",
+    );
+    assert.equal(found.get("free_pages").remedy.includes("marmot lock"), role === undefined);
 
     const log = createRecordingLog();
     const reason = "Run `marmot ids --block 256`.";
     completeLog(log, place).warn("see `marmot schema`", { reason });
     const expected = role === undefined
       ? `Run \`marmot ids ${place.dbPath} --block 256\`.`
-      : "Run `marmot ids DATABASE --block 256` (use a full member for that command).";
+      : "Run `marmot ids DATABASE --block 256` (DATABASE is that of a full member).";
     const [{ message, fields }] = log.entries;
     assert.deepEqual([message, fields.reason], [`see \`marmot schema ${place.dbPath}\``, expected]);
   });
