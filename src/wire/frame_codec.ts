@@ -52,6 +52,8 @@ const SAMPLE_SLICES = 32;
 const SAMPLE_SLICE_BYTES = 32 * 1024;
 /** The smallest output buffer that zlib accepts. */
 const MIN_CHUNK_BYTES = 64;
+/** Up to this size, the compressor writes to a single buffer, which needs no concatenation. */
+const MAX_CHUNK_BYTES = 1024 * 1024;
 
 /** The maximum size of the frame header: the kind and three varints of up to 8 bytes. */
 const MAX_FRAME_HEADER_BYTES = 25;
@@ -245,7 +247,7 @@ function assembleFrame(
 function compress(rows: Uint8Array): Uint8Array | undefined {
   if (rows.length < COMPRESS_MIN_BYTES || rows.length > COMPRESS_MAX_BYTES) return undefined;
   if (rows.length >= SAMPLED_MIN_BYTES && compress(takeSample(rows)) === undefined) return undefined;
-  const packed = zstdCompressSync(rows, COMPRESSION);
+  const packed = zstdCompressSync(rows, { ...COMPRESSION, chunkSize: Math.min(rows.length, MAX_CHUNK_BYTES) });
   return packed.length <= rows.length * COMPRESS_MAX_RATIO ? packed : undefined;
 }
 

@@ -31,6 +31,12 @@ import { RestoreBarrierStore } from "../../sqlite/metadata/restore_barriers.ts";
  */
 const MAX_BATCH_CHANGES = 500;
 const MAX_SHARDED_BATCH_CHANGES = 4_000;
+/**
+ * A message costs each node as much as a few hundred small changes, so a backlog of them is sent in larger batches.
+ * Changes count as small if those of the previous frame had at most this size on average.
+ */
+const MAX_SMALL_BATCH_CHANGES = 1_000;
+const SMALL_CHANGE_BYTES = 256;
 /** Consecutive marks are merged up to this many changes, so that a long outage needs few marks. */
 const MAX_MERGED_MARK_CHANGES = 250;
 /** The scan interval during long operations, and the number of entries read between checks of the clock. */
@@ -124,6 +130,7 @@ export class Capture {
   private wasReset = false;
   private splitBacklogChanges = 0;
   private scannedAt = 0;
+  private hasSmallChanges = false;
   private readonly maxBatchChanges: number;
   private readonly frameBytes: number;
 
@@ -456,6 +463,8 @@ export class Capture {
    */
   private planNextBatch(reader: ShardReader, minChanges: number): Map<string, number> | undefined {
     const ends = new Map<string, number>();
+    const maxSingleShardChanges = this.hasSmallChanges ? MAX_SMALL_BATCH_CHANGES : MAX_BATCH_CHANGES;
+    const maxChanges = Math.max(this.maxBatchChanges, maxSingleShardChanges);
     let [changes, singleShardChanges, isFull] = [0, 0, false];
     for (let index = this.findFirstUnreadMark(reader); index < this.marks.length; index++) {
       const mark = this.marks[index]!;
@@ -467,7 +476,7 @@ export class Capture {
         if (this.placements.get(table)?.placement === "whole") singleShardChanges += unreadInTable;
       }
       if (unread === 0) continue;
-      isFull = changes + mark.changes > this.maxBatchChanges || singleShardChanges > MAX_BATCH_CHANGES;
+      isFull = changes + mark.changes > maxChanges || singleShardChanges > maxSingleShardChanges;
       if (ends.size > 0 && isFull) break;
       for (const [table, end] of mark.ends) ends.set(table, end);
       changes += mark.changes;
@@ -532,6 +541,7 @@ export class Capture {
       if (newest !== undefined && newest.seq > (this.lastRead.get(table)?.seq ?? 0)) this.lastRead.set(table, newest);
       if (full) break;
     }
+    if (changes > 0) this.hasSmallChanges = this.encoder.size <= changes * SMALL_CHANGE_BYTES;
     makeRoomForBuffer(this.encoder.size);
     const frame = changes > 0 ? this.encoder.finish() : new Uint8Array(0);
     // The publisher copies the frame into messages.

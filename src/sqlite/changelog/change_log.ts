@@ -115,7 +115,8 @@ export class ChangeLog {
     this.lastBackfilledSeq = Math.max(0, ...shape.backfilledThrough.values());
     const log = id(logName(shape.table));
     const prepare = (sql: string) => new LazyStatement(db, () => sql);
-    this.entries = new EntryReader(db, log, shape.columns.map((column) => `l.${id(valueColumn(column))}`), encoding);
+    const values = shape.columns.map((column) => `l.${id(valueColumn(column))}`);
+    this.entries = new EntryReader(db, log, values, encoding, shape.affinities);
     this.selectHighestSeq = prepare(`SELECT max(seq) FROM ${log}`);
     this.selectOldestSeq = prepare(`SELECT seq FROM ${log} WHERE ${IS_ENTRY} ORDER BY seq LIMIT 1`);
     this.selectCount = prepare(`SELECT count(*) FROM (SELECT 1 FROM ${log} WHERE ${IS_ENTRY} ${LIMIT})`);

@@ -61,12 +61,14 @@ export class EntryReader {
   /**
    * @param log The quoted name of the change log table.
    * @param columns SQL expressions for its value columns.
+   * @param affinities As in TableShape. They only make reading faster.
    */
   constructor(
     private readonly db: Database,
     private readonly log: string,
     private readonly columns: readonly string[],
     private readonly encoding: TextEncoding,
+    private readonly affinities: readonly string[] = [],
   ) {
     this.asBytes = new LazyStatement(db, () => this.buildQuery(exactColumns(columns)));
     this.oneAsBytes = new LazyStatement(db, () => this.buildEntryQuery(columns));
@@ -160,9 +162,16 @@ export class EntryReader {
 
   private buildQuery(values: string): string {
     // SQLite finds a length without loading the value. Unlike OR, a list does not count against the expression's depth.
-    const hasLargeValue = `1 IN (${this.columns.map((value) => `octet_length(${value}) >= ${LARGE_BUFFER_BYTES}`)})`;
+    const hasLargeValue = `1 IN (${this.columns.map((_, column) => this.buildLargeTest(column))})`;
     return `SELECT seq, op, stamp, ${values} FROM ${this.log} AS l WHERE seq > ? AND seq <= ? AND op <> 0
       AND CASE WHEN op <> 0 AND ${hasLargeValue} THEN ${SKIP_FUNCTION}(seq) ELSE 1 END ORDER BY seq ${LIMIT}`;
+  }
+
+  /** To measure a REAL, SQLite converts it to text, which takes much longer than checking its type. */
+  private buildLargeTest(column: number): string {
+    const value = this.columns[column]!;
+    const isLarge = `octet_length(${value}) >= ${LARGE_BUFFER_BYTES}`;
+    return this.affinities[column]?.endsWith("R") ? `CASE WHEN typeof(${value}) <> 'real' THEN ${isLarge} END` : isLarge;
   }
 
   private decodeStringRow(row: Row): StoredEntry {

@@ -119,6 +119,19 @@ test("reads an entry with a large value alone, and asks before it loads that", (
   assert.deepEqual(reader.read(0, 5, 2).map(({ seq }) => seq), [1, 2]);
 });
 
+test("finds large text and blobs in a column with REAL affinity", () => {
+  using db = openDatabase(":memory:");
+  const large = `zeroblob(${LARGE_BUFFER_BYTES})`;
+  db.exec(`CREATE TABLE log(seq INTEGER PRIMARY KEY, op, stamp, a);
+    INSERT INTO log VALUES (1, 1, 1, 0.1), (2, 1, 2, NULL), (3, 1, 3, ${large}), (4, 1, 4, CAST(${large} AS TEXT))`);
+  const reader = new EntryReader(db, "log", ["l.a"], "UTF-8", ["R"]);
+  const checked: number[] = [];
+  const readAfter = (after: number) => reader.readSome(after, 4, 10, (seq) => checked.push(seq)).entries;
+  assert.deepEqual(readAfter(0).map(({ values }) => values), [[0.1], [null]]);
+  assert.deepEqual([2, 3].map((after) => readAfter(after).map(({ seq }) => seq)), [[3], [4]]);
+  assert.deepEqual(checked, [3, 4]);
+});
+
 test("an update shares only the large values that it has not changed with its before-image", () => {
   using db = openDatabase(":memory:");
   const large = (last: string) => `CAST(zeroblob(${LARGE_BUFFER_BYTES}) || '${last}' AS BLOB)`;

@@ -228,3 +228,28 @@ test("uses large batches for a table spread over many shards, and small batches 
   }
   app.close();
 });
+
+test("sends a backlog in larger batches only after a frame of small changes, and never splits a transaction", async () => {
+  await using folder = await tempFolder();
+  const path = folder.file("app.db");
+  using app = openDatabase(path);
+  app.exec("CREATE TABLE t(id INTEGER PRIMARY KEY, v)");
+  const node = new CoreNode({ path, streams: [new MemoryStream("changes-1")], hex: (digits) => "a".repeat(digits) });
+  /** Commits transactions of 150 rows, and returns the number of changes in each of their batches. */
+  const listBatches = (transactions: number, valueBytes: number) => {
+    for (let i = 0; i < transactions; i++) {
+      app.exec(`WITH r(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM r WHERE n < 150)
+        INSERT INTO t(v) SELECT randomblob(${valueBytes}) FROM r`);
+      node.capture.scan();
+    }
+    const sizes = [];
+    for (let part; (part = node.capture.read(0, 0)) !== undefined;) {
+      assert.ok(part.last);
+      sizes.push(part.changes);
+    }
+    return sizes;
+  };
+  assert.deepEqual(listBatches(16, 100), [450, 900, 900, 150]);
+  assert.deepEqual(listBatches(13, 300), [900, 450, 450, 150]);
+  node.close();
+});
