@@ -171,7 +171,9 @@ export class EntryReader {
   private buildLargeTest(column: number): string {
     const value = this.columns[column]!;
     const isLarge = `octet_length(${value}) >= ${LARGE_BUFFER_BYTES}`;
-    return this.affinities[column]?.endsWith("R") ? `CASE WHEN typeof(${value}) <> 'real' THEN ${isLarge} END` : isLarge;
+    return this.affinities[column]?.endsWith("R")
+      ? `CASE WHEN typeof(${value}) <> 'real' THEN ${isLarge} END`
+      : isLarge;
   }
 
   private decodeStringRow(row: Row): StoredEntry {
