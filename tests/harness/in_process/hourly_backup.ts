@@ -45,7 +45,8 @@ export class HourlyBackup {
   /** Archives the changes, and runs the scheduler an hour later. */
   async passHour(): Promise<void> {
     await this.archive();
-    await this.schedule();
+    // A real archiver keeps running while the scheduler waits for it, and stores late messages such as a lease's release.
+    await this.schedule(() => this.archive());
   }
 
   /** Runs the archiver until its first pause. */
@@ -58,9 +59,12 @@ export class HourlyBackup {
     await runArchiver(this.store, { registry, streams: [stream] }, { ...context, ...overrides });
   }
 
-  /** Moves the schedule an hour into the past, and checks it. */
-  async schedule(): Promise<void> {
-    const { cluster: { registry }, store, monitor } = this;
+  /**
+   * Moves the schedule an hour into the past, and checks it.
+   * @param catchUp runs whenever the scheduler waits for the archive
+   */
+  async schedule(catchUp?: () => Promise<void>): Promise<void> {
+    const { cluster: { registry }, store, monitor, context: { runtime, runtime: { clock } } } = this;
     await SNAPSHOT_KEY.update(registry, ({ time, scheduledAt, skipped, ...record }) => ({
       ...record,
       time: time - HOUR_MS,
@@ -69,7 +73,12 @@ export class HourlyBackup {
     }));
     await monitor.scan();
     const plan = { ...this.retention, store, everyMs: HOUR_MS };
-    const checkArchive = (previous: Coverage) => extendCoverage(store, previous, this.context);
+    const sleep = async (ms: number, signal: AbortSignal) => {
+      await catchUp?.();
+      await clock.sleep(ms, signal);
+    };
+    const context = { ...this.context, runtime: { ...runtime, clock: { ...clock, sleep } } };
+    const checkArchive = (previous: Coverage) => extendCoverage(store, previous, context);
     await new BackupScheduler(plan, registry, { ...this.context, monitor, checkArchive }).check();
   }
 
