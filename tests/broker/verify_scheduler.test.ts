@@ -100,3 +100,39 @@ test("marmot verify succeeds although the node's first status poll fails", async
     await node.stop();
   }
 });
+
+test("marmot verify compares a running node whose response to one status poll is lost", async () => {
+  await using folder = await tempFolder();
+  await using server = await startNatsServer();
+  await using cleanup = new AsyncDisposableStack();
+  const log = createRecordingLog();
+  const lost = { isArmed: false, polls: new Set<string>() };
+  for (const name of ["a.db", "b.db"]) {
+    const dbPath = folder.file(name);
+    const app = new DatabaseSync(dbPath);
+    app.exec("CREATE TABLE t(id INTEGER PRIMARY KEY, v)");
+    app.close();
+    const connect = async () => {
+      const broker = await connectBroker({ urls: [server.url] }, log);
+      const { registry } = broker;
+      const put = registry.put!.bind(registry);
+      registry.put = (key, text) => {
+        if (name === "a.db" || !lost.isArmed || !key.startsWith("report.")) return put(key, text);
+        const { call } = JSON.parse(text);
+        if (lost.polls.size === 0 && call) lost.polls.add(call);
+        return lost.polls.has(call) ? Promise.resolve() : put(key, text);
+      };
+      return broker;
+    };
+    const node = await startNode({ dbPath, connect, runtime: systemRuntime(log) });
+    cleanup.defer(() => node.stop());
+    await node.settled();
+  }
+  const run = (...command: string[]) =>
+    runProgram([...marmotCommand(), ...command, "--db-path", folder.file("a.db"), "--nats-url", server.url, "--json"]);
+  await waitUntil("both nodes are listed", async () => (await run("nodes")).stdout.includes("b.db"));
+  lost.isArmed = true;
+  const { code, stdout, stderr } = await run("verify");
+  const { nodes, silent } = JSON.parse(stdout);
+  assert.deepEqual([code, nodes.length, silent, lost.polls.size], [0, 2, [], 1], stderr);
+});
